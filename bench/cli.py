@@ -21,7 +21,9 @@ ARENA_TARGETS = ("replicated", "validators-4")
 HOLD_S_MAX = 30.0
 
 
-def _by(module: str, function: str = "run") -> Callable[[argparse.Namespace], int]:
+def _lazy_command(
+    module: str, function: str = "run"
+) -> Callable[[argparse.Namespace], int]:
     """Return a function that imports a command's module and runs the command."""
 
     def run(arguments: argparse.Namespace) -> int:
@@ -42,7 +44,7 @@ def configure_compare(parser: argparse.ArgumentParser) -> None:
         f"{DEFAULT_SCENARIO})",
         metavar="SCENARIO",
     )
-    _run_arguments(parser)
+    _add_run_arguments(parser)
     parser.add_argument(
         "--resume",
         type=Path,
@@ -57,7 +59,7 @@ def configure_compare(parser: argparse.ArgumentParser) -> None:
         help="the process group of an installation that is still running; it is "
         "paused during measurements, and must finish before a chain starts",
     )
-    parser.set_defaults(run=_by("commands.compare"), extras=EXTRAS)
+    parser.set_defaults(run=_lazy_command("commands.compare"), extras=EXTRAS)
 
 
 def configure_arena(parser: argparse.ArgumentParser) -> None:
@@ -84,13 +86,13 @@ def configure_arena(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="stop after N minutes (default: 30)",
     )
-    _sites_argument(parser)
+    _add_sites_argument(parser)
     parser.add_argument(
         "--out",
         default="runs",
         help="parent directory for the run's files (default: runs)",
     )
-    parser.set_defaults(run=_by("teaching.arena"), extras=EXTRAS)
+    parser.set_defaults(run=_lazy_command("teaching.arena"), extras=EXTRAS)
 
 
 def configure_lab(parser: argparse.ArgumentParser) -> None:
@@ -113,7 +115,7 @@ def configure_lab(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="print the measurements as JSON instead of the narration",
     )
-    parser.set_defaults(run=_by("teaching.lab.lessons"), extras=EXTRAS)
+    parser.set_defaults(run=_lazy_command("teaching.lab.lessons"), extras=EXTRAS)
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -123,15 +125,15 @@ def configure(parser: argparse.ArgumentParser) -> None:
     commands = parser.add_subparsers(metavar="COMMAND")
     run = commands.add_parser("run", help="benchmark targets under a scenario")
     run.add_argument("scenario", help="the name of a shipped scenario, or a TOML file")
-    _run_arguments(run)
-    run.set_defaults(run=_by("commands.compare"))
+    _add_run_arguments(run)
+    run.set_defaults(run=_lazy_command("commands.compare"))
     configure_sustained(
         commands.add_parser(
             "sustained", help="measure the order throughput of a running network"
         )
     )
-    _example_command(commands)
-    _run_commands(commands)
+    _add_example_command(commands)
+    _add_stored_run_commands(commands)
     report = commands.add_parser("report", help="regenerate a run's report")
     report.add_argument(
         "folder",
@@ -140,7 +142,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help="the run's directory (default: runs/latest)",
     )
     report.add_argument("--json", action="store_true", help="print the results as JSON")
-    report.set_defaults(run=_by("commands.runs", "report"))
+    report.set_defaults(run=_lazy_command("commands.runs", "report"))
     configure_cost(
         commands.add_parser("cost", help="measure and price the resources per order")
     )
@@ -156,7 +158,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _example_command(commands: "argparse._SubParsersAction[Any]") -> None:
+def _add_example_command(commands: "argparse._SubParsersAction[Any]") -> None:
     example = commands.add_parser(
         "example", help="copy an example workload, with its contract and its service"
     )
@@ -167,16 +169,16 @@ def _example_command(commands: "argparse._SubParsersAction[Any]") -> None:
         default="tokens",
         help="the directory for the files (default: tokens)",
     )
-    example.set_defaults(run=_by("commands.example"))
+    example.set_defaults(run=_lazy_command("commands.example"))
 
 
-def _run_commands(commands: "argparse._SubParsersAction[Any]") -> None:
+def _add_stored_run_commands(commands: "argparse._SubParsersAction[Any]") -> None:
     """Define the subcommands that work on existing runs."""
     diff = commands.add_parser("diff", help="compare two runs")
     diff.add_argument("a", type=Path, help="the earlier run's directory")
     diff.add_argument("b", type=Path, help="the later run's directory")
     diff.add_argument("--json", action="store_true", help="print one JSON document")
-    diff.set_defaults(run=_by("commands.runs", "diff"))
+    diff.set_defaults(run=_lazy_command("commands.runs", "diff"))
     gate = commands.add_parser(
         "gate", help="exit with code 0 only if a run is valid and meets its SLO, for CI"
     )
@@ -199,7 +201,7 @@ def _run_commands(commands: "argparse._SubParsersAction[Any]") -> None:
         help="pass although the workload has no read-back, so losses are unknown",
     )
     gate.add_argument("--json", action="store_true", help="print one JSON document")
-    gate.set_defaults(run=_by("commands.runs", "gate"))
+    gate.set_defaults(run=_lazy_command("commands.runs", "gate"))
     page = commands.add_parser(
         "publish", help="write a run's results as a Markdown page"
     )
@@ -217,39 +219,41 @@ def _run_commands(commands: "argparse._SubParsersAction[Any]") -> None:
         metavar="DIR",
         help="output directory for the page and its data",
     )
-    page.set_defaults(run=_by("commands.runs", "publish"))
-    _reproduce_arguments(
+    page.set_defaults(run=_lazy_command("commands.runs", "publish"))
+    _add_reproduce_arguments(
         commands.add_parser("reproduce", help="repeat a run from its manifest")
     )
 
 
-def _reproduce_arguments(again: argparse.ArgumentParser) -> None:
-    again.add_argument(
+def _add_reproduce_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
         "manifest", type=Path, help="a run's manifest.json, or its directory"
     )
-    again.add_argument(
+    parser.add_argument(
         "--out", default="runs", help="parent directory for the new run (default: runs)"
     )
-    again.add_argument(
+    parser.add_argument(
         "--workers",
         default="",
         metavar="ADDRESS",
         help="the dask.distributed scheduler to use, if the run had remote load "
         "generators",
     )
-    _cluster_argument(again)
-    _workload_arguments(again, "where the run's workload file is now, if it has moved")
-    again.add_argument(
+    _add_cluster_argument(parser)
+    _add_workload_arguments(
+        parser, "where the run's workload file is now, if it has moved"
+    )
+    parser.add_argument(
         "--scenario",
         metavar="FILE",
         help="the scenario file whose inject and heal commands may run, if the run had "
         "such commands",
     )
-    again.add_argument("--json", action="store_true", help="print the results as JSON")
-    again.set_defaults(run=_by("commands.compare", "reproduce"))
+    parser.add_argument("--json", action="store_true", help="print the results as JSON")
+    parser.set_defaults(run=_lazy_command("commands.compare", "reproduce"))
 
 
-def _workload_arguments(parser: argparse.ArgumentParser, meaning: str) -> None:
+def _add_workload_arguments(parser: argparse.ArgumentParser, meaning: str) -> None:
     parser.add_argument("--workload", type=Path, metavar="FILE", help=meaning)
     parser.add_argument(
         "--service",
@@ -259,8 +263,8 @@ def _workload_arguments(parser: argparse.ArgumentParser, meaning: str) -> None:
     )
 
 
-def _run_arguments(parser: argparse.ArgumentParser) -> None:
-    _workload_arguments(
+def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_workload_arguments(
         parser,
         "a Python file with the operations of your own contract or service "
         "(default: the built-in shop)",
@@ -300,12 +304,12 @@ def _run_arguments(parser: argparse.ArgumentParser) -> None:
         help="generate load on the workers of this dask.distributed scheduler, such "
         "as tcp://HOST:8786",
     )
-    _cluster_argument(parser)
-    _sites_argument(parser)
+    _add_cluster_argument(parser)
+    _add_sites_argument(parser)
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
 
 
-def _cluster_argument(parser: argparse.ArgumentParser) -> None:
+def _add_cluster_argument(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--cluster",
         default="",
@@ -315,7 +319,7 @@ def _cluster_argument(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _sites_argument(parser: argparse.ArgumentParser) -> None:
+def _add_sites_argument(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--sites",
         default="",
@@ -355,7 +359,7 @@ def configure_spof(parser: argparse.ArgumentParser) -> None:
         "database (repeatable; default: every component, and the primary if there is "
         "one)",
     )
-    _sites_argument(parser)
+    _add_sites_argument(parser)
     parser.add_argument(
         "--hold",
         type=float,
@@ -372,11 +376,11 @@ def configure_spof(parser: argparse.ArgumentParser) -> None:
         "buying and browsing were unavailable (default: program, which sends only "
         "API requests)",
     )
-    _place_arguments(parser, "print the results as JSON")
-    parser.set_defaults(run=_by("commands.spof"))
+    _add_output_arguments(parser, "print the results as JSON")
+    parser.set_defaults(run=_lazy_command("commands.spof"))
 
 
-def _place_arguments(parser: argparse.ArgumentParser, as_json: str) -> None:
+def _add_output_arguments(parser: argparse.ArgumentParser, as_json: str) -> None:
     """Add the options that choose where results are stored, and `--json`."""
     parser.add_argument(
         "--into",
@@ -420,8 +424,8 @@ def configure_cost(parser: argparse.ArgumentParser) -> None:
         metavar="FILE",
         help="a price list in TOML (default: the shipped example prices)",
     )
-    _place_arguments(parser, "print the results as JSON")
-    parser.set_defaults(run=_by("commands.cost"))
+    _add_output_arguments(parser, "print the results as JSON")
+    parser.set_defaults(run=_lazy_command("commands.cost"))
 
 
 def configure_sustained(parser: argparse.ArgumentParser) -> None:
@@ -452,13 +456,13 @@ def configure_sustained(parser: argparse.ArgumentParser) -> None:
         help="number of orders per JSON-RPC batch; more than 1,000 are split into "
         "several requests (default: 1)",
     )
-    what = parser.add_mutually_exclusive_group()
-    what.add_argument(
+    mode_group = parser.add_mutually_exclusive_group()
+    mode_group.add_argument(
         "--profile",
         action="store_true",
         help="also report CPU time by thread and phase, and page faults",
     )
-    what.add_argument(
+    mode_group.add_argument(
         "--overload",
         type=float,
         metavar="FACTOR",
@@ -466,7 +470,7 @@ def configure_sustained(parser: argparse.ArgumentParser) -> None:
         "with code 1 if throughput falls below 80 percent or an accepted order is "
         "lost",
     )
-    parser.set_defaults(run=_by("commands.sustained"))
+    parser.set_defaults(run=_lazy_command("commands.sustained"))
 
 
 def configure_faults(parser: argparse.ArgumentParser) -> None:
@@ -476,4 +480,4 @@ def configure_faults(parser: argparse.ArgumentParser) -> None:
         "why it cannot."
     )
     parser.add_argument("--json", action="store_true", help="print as JSON")
-    parser.set_defaults(run=_by("faults.injector"))
+    parser.set_defaults(run=_lazy_command("faults.injector"))

@@ -6,10 +6,10 @@ from pathlib import Path
 
 from chandlery.common import settings
 from chandlery.common.commands import CommandError
-from chandlery.common.commands import Exit as Exit
-from chandlery.common.documents import Unreadable
-from chandlery.common.settings import nearest as nearest
-from chandlery.common.settings import shown as shown
+from chandlery.common.commands import ExitCode as ExitCode
+from chandlery.common.documents import UnreadableInputError
+from chandlery.common.settings import format_redacted_value as format_redacted_value
+from chandlery.common.settings import suggest_closest_name as suggest_closest_name
 
 
 class BenchError(CommandError):
@@ -20,25 +20,25 @@ class StorageError(BenchError):
     """A failure to write results to disk. It ends the benchmark run."""
 
     def __init__(self, path: Path, error: OSError) -> None:
-        super().__init__(f"{path}: {error.strerror or error}", Exit.STORAGE)
+        super().__init__(f"{path}: {error.strerror or error}", ExitCode.STORAGE)
 
 
-class Fields(settings.Fields):
+class Fields(settings.FieldReader):
     """A reader for one TOML or JSON table. Invalid fields raise BenchError."""
 
     error = BenchError
 
 
 @contextmanager
-def reading(exit_code: Exit = Exit.USAGE) -> Iterator[None]:
+def converting_read_errors(exit_code: ExitCode = ExitCode.USAGE) -> Iterator[None]:
     """Convert file-reading errors in the `with` block to BenchError."""
     try:
         yield
-    except Unreadable as error:
+    except UnreadableInputError as error:
         raise BenchError(str(error), exit_code) from None
 
 
-def within(flag: str, value: float, low: float, high: float) -> float:
+def check_range(flag: str, value: float, low: float, high: float) -> float:
     """Return an option's value, or raise BenchError if it is out of range or NaN."""
     if not low <= value <= high:
         raise BenchError(f"{flag}: a number from {low:g} to {high:g}, not {value:g}")

@@ -50,7 +50,7 @@ def serve_synthetic_shop() -> None:
     """Serve the synthetic shop, configured by the JSON file in the first argument."""
     target = import_module("chandlery.bench.targets.synthetic_target")
     config = json.loads(Path(sys.argv[1]).read_text())
-    truth = target.Truth(**config["truth"])
+    truth = target.SyntheticSettings(**config["truth"])
     target.serve_shop(Path(config["folder"]), config["port"], truth)
 
 
@@ -101,8 +101,8 @@ async def funded_accounts_file(
     The first choice is `named` ("" if none), and the second is `beside`. Otherwise the
     standard development accounts are written to a file in `folder`.
     """
-    from chandlery.bench.clients.funds import HOW_TO_AFFORD, balances_of
-    from chandlery.bench.clients.nodes import connected
+    from chandlery.bench.clients.funds import LOW_FUNDS_HINT, balances_of
+    from chandlery.bench.clients.nodes import connect_nodes
     from chandlery.bench.clients.transactions import read_funders
     from chandlery.bench.targets.launch import TargetError
     from chandlery.bench.targets.remote import development_accounts
@@ -111,10 +111,10 @@ async def funded_accounts_file(
     path = Path(named) if named else beside
     if path is None or not (named or path.is_file()):
         write_json(path := folder / "development.json", development_accounts())
-    async with connected([url], limits) as nodes:
+    async with connect_nodes([url], limits) as nodes:
         addresses = [account.address for account in read_funders(path)]
         if not any(await balances_of(nodes, addresses)):
-            raise TargetError(f"the accounts have no money there. {HOW_TO_AFFORD}")
+            raise TargetError(f"the accounts have no money there. {LOW_FUNDS_HINT}")
     return path
 
 

@@ -5,7 +5,7 @@ import sys
 import time
 from typing import TextIO
 
-PLAIN_PERIOD_S = 10.0
+LOG_LINE_INTERVAL_S = 10.0
 WIDTH = 78
 BAR_WIDTH = 16
 
@@ -14,11 +14,12 @@ class Terminal:
     """Prints progress to standard error, which leaves standard output for results.
 
     On a terminal, one status line is updated in place. It has a progress bar once
-    `done_s` is set. If the output is redirected, a new line is printed occasionally.
+    `expected_end_s` is set. If the output is redirected, a new line is printed
+    occasionally.
 
         terminal = Terminal()
         terminal("trial 3 of 18")  # replaces the status line
-        terminal.say("done")  # prints a permanent line
+        terminal.print_line("done")  # prints a permanent line
     """
 
     def __init__(self, stream: TextIO | None = None) -> None:
@@ -27,52 +28,52 @@ class Terminal:
         self._began_s = time.monotonic()
         self._last_plain_s = float("-inf")
         self.prefix = ""
-        self.done_s: float | None = None
+        self.expected_end_s: float | None = None
         """The expected finishing time, on the `time.monotonic` clock."""
 
     def __call__(self, text: str) -> None:
         """Replace the status line with `text`. If the output is not a terminal, print
-        at most one line every PLAIN_PERIOD_S seconds instead.
+        at most one line every LOG_LINE_INTERVAL_S seconds instead.
         """
         if self._is_terminal:
-            self._rewrite(f"{self._head(self._bar())}{text}")
+            self._redraw_status(f"{self._line_prefix(self._progress_bar())}{text}")
             return
         now_s = time.monotonic()
-        if now_s - self._last_plain_s >= PLAIN_PERIOD_S:
+        if now_s - self._last_plain_s >= LOG_LINE_INTERVAL_S:
             self._last_plain_s = now_s
-            self.say(text)
+            self.print_line(text)
 
-    def note(self, text: str) -> None:
+    def show_status(self, text: str) -> None:
         """Report a step that is not a result. A terminal shows it in the status line,
         and redirected output always gets a line.
         """
-        (self if self._is_terminal else self.say)(text)
+        (self if self._is_terminal else self.print_line)(text)
 
-    def say(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         """Print a permanent line."""
         if self._is_terminal:
-            self._rewrite("")
+            self._redraw_status("")
             self._stream.write("\r")
-        print(f"{self._head()}{text}", file=self._stream, flush=True)
+        print(f"{self._line_prefix()}{text}", file=self._stream, flush=True)
 
-    def _rewrite(self, line: str) -> None:
+    def _redraw_status(self, line: str) -> None:
         width = shutil.get_terminal_size((WIDTH + 1, 0)).columns - 1
         self._stream.write("\r" + line[:width].ljust(width))
         self._stream.flush()
 
-    def _bar(self) -> str:
+    def _progress_bar(self) -> str:
         """Return a bar that shows the elapsed fraction of the expected duration."""
-        if not self.prefix or self.done_s is None:
+        if not self.prefix or self.expected_end_s is None:
             return ""
         elapsed_s = time.monotonic() - self._began_s
-        share = elapsed_s / max(self.done_s - self._began_s, elapsed_s, 1.0)
+        share = elapsed_s / max(self.expected_end_s - self._began_s, elapsed_s, 1.0)
         return f"|{'#' * min(BAR_WIDTH - 1, int(share * BAR_WIDTH)):-<{BAR_WIDTH}}| "
 
-    def _head(self, bar: str = "") -> str:
+    def _line_prefix(self, bar: str = "") -> str:
         """Return a line's prefix: elapsed time, remaining time and current activity."""
         now_s = time.monotonic()
         elapsed_s = int(now_s - self._began_s)
         head = f"[{elapsed_s // 60}:{elapsed_s % 60:02d}] {bar}"
-        if self.prefix and self.done_s is not None:
-            head += f"{max(1, round((self.done_s - now_s) / 60))} min left, "
+        if self.prefix and self.expected_end_s is not None:
+            head += f"{max(1, round((self.expected_end_s - now_s) / 60))} min left, "
         return head + self.prefix

@@ -8,15 +8,20 @@ import errno
 import re
 import socket
 
-from chandlery.central_baseline.dsn import DEFAULT_NAMES, Dsn, InvalidDsn, ShopNames
+from chandlery.central_baseline.dsn import (
+    DEFAULT_DATABASE_NAMES,
+    DatabaseNames,
+    Dsn,
+    InvalidDsn,
+)
 from chandlery.central_baseline.errors import RefusedError, UsageError
-from chandlery.common.ports import LOOPBACK, free_ports, refusal_of
-from chandlery.common.settings import Fields, Form
+from chandlery.common.ports import LOOPBACK, free_ports, probe_bind_error
+from chandlery.common.settings import FieldReader, FieldValidator
 
-MAX_HOST = 253  # This is the length limit of a DNS name.
+MAX_HOSTNAME_LENGTH = 253  # This is the length limit of a DNS name.
 
 
-def claim_port(port: int | None, host: str = LOOPBACK) -> int:
+def choose_free_port(port: int | None, host: str = LOOPBACK) -> int:
     """Return `port` after checking that it is free, or any free port if it is None."""
     if port is None:
         return free_ports(1, host)[0]
@@ -29,11 +34,11 @@ def claim_port(port: int | None, host: str = LOOPBACK) -> int:
         except OverflowError as error:
             raise UsageError(f"port {port} is not between 1 and 65535") from error
         except OSError as error:
-            raise RefusedError(_why(error, host, port)) from error
+            raise RefusedError(_describe_bind_failure(error, host, port)) from error
     return port
 
 
-def _why(error: OSError, host: str, port: int) -> str:
+def _describe_bind_failure(error: OSError, host: str, port: int) -> str:
     if error.errno == errno.EADDRINUSE:
         return (
             f"port {port} on {host} is taken by another program; choose another with "
@@ -45,7 +50,7 @@ def _why(error: OSError, host: str, port: int) -> str:
 def check_host(host: str) -> None:
     """Raise UsageError unless a server on this machine can listen on `host`."""
     is_plain = re.fullmatch(r"([a-z0-9-]{1,63}\.)*[a-z0-9-]{1,63}", host)
-    if not is_plain or len(host) > MAX_HOST or refusal_of(host, 0):
+    if not is_plain or len(host) > MAX_HOSTNAME_LENGTH or probe_bind_error(host, 0):
         raise UsageError(
             "--host must be an IPv4 address or a name of this machine, without a port, "
             "or 0.0.0.0 for all of its addresses"
@@ -56,10 +61,10 @@ def is_port(value: object) -> bool:
     return type(value) is int and 1 <= value <= 65_535
 
 
-PORT = Form(is_port, "a port from 1 to 65535")
+PORT_VALIDATOR = FieldValidator(is_port, "a port from 1 to 65535")
 
 
-class SettingsFields(Fields):
+class ServerSettingsReader(FieldReader):
     """Reads a server's settings file. An invalid field raises UsageError."""
 
     error = UsageError
@@ -79,21 +84,21 @@ def check_dsn(dsn: str) -> None:
         ) from None
 
 
-def shop_names(name: str | None, dsn: str | None) -> ShopNames:
+def parse_shop_names(name: str | None, dsn: str | None) -> DatabaseNames:
     """Return the names of the shop's database and roles, derived from the option
     `--database-name`. Raises UsageError if the option is invalid.
     """
     if name is None:
-        return DEFAULT_NAMES
+        return DEFAULT_DATABASE_NAMES
     if dsn is None:
         raise UsageError("--database-name needs --database-dsn")
     try:
-        return ShopNames(name)
+        return DatabaseNames(name)
     except InvalidDsn as error:
         raise UsageError(f"--database-name: {error}") from None
 
 
-def socket_of(dsn: str) -> str | None:
+def unix_socket_directory(dsn: str) -> str | None:
     """Return the Unix socket directory in the PostgreSQL URL `dsn`, or None if the URL
     has no socket directory.
     """
@@ -101,10 +106,10 @@ def socket_of(dsn: str) -> str | None:
     return host if host.startswith("/") else None
 
 
-EDGE_HEALTH = "/edge-health"
+EDGE_HEALTH_PATH = "/edge-health"
 PROBE_TIMEOUT_S = 1.0
 SERVICE_PROBE_TIMEOUT_S = 2.0  # The load balancer waits equally long.
-HEAD_LIMIT = 4096
+MAX_RESPONSE_HEAD_BYTES = 4096
 
 
 async def is_service_healthy(host: str, port: int, path: str) -> bool:
@@ -127,12 +132,12 @@ async def http_status(
             try:
                 request = f"GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n"
                 writer.write(request.encode())
-                head = await reader.read(HEAD_LIMIT)
+                head = await reader.read(MAX_RESPONSE_HEAD_BYTES)
             finally:
                 writer.close()
     except (OSError, TimeoutError):
         return None
-    words = head.split(b" ", 2)
-    if len(words) < 3 or not words[1].isdigit():
+    status_parts = head.split(b" ", 2)
+    if len(status_parts) < 3 or not status_parts[1].isdigit():
         return None
-    return int(words[1])
+    return int(status_parts[1])

@@ -14,7 +14,7 @@ back to back over several connections, because a mostly idle server spends more 
 per request.
 
 The load generator runs on the same machine. Its CPU time is reported separately, under
-the key `GENERATOR`.
+the key `LOAD_GENERATOR_ROLE`.
 """
 
 import asyncio
@@ -36,14 +36,14 @@ from urllib.parse import urlsplit
 import aiohttp
 import uvloop
 
-from chandlery.central_baseline.config import Layout
-from chandlery.central_baseline.dsn import Dsn, ShopNames
+from chandlery.central_baseline.config import DirectoryLayout
+from chandlery.central_baseline.dsn import DatabaseNames, Dsn
 from chandlery.central_baseline.errors import CentralError
-from chandlery.central_baseline.servers.binaries import POSTGRES, find_beside
+from chandlery.central_baseline.servers.binaries import POSTGRES, find_companion_tool
 from chandlery.common.http_connection import Connection, ConnectionLost
-from chandlery.common.processes.control import ask
+from chandlery.common.processes.control import request_once
 
-ANSWER_TIMEOUT_S = 30.0
+RESPONSE_TIMEOUT_S = 30.0
 
 
 class HttpClient:
@@ -82,7 +82,7 @@ class HttpClient:
         if connection.is_closed:
             raise CentralError("the shop closed the connection")
         # A timer that closes the connection costs less than `asyncio.timeout`.
-        timer = loop.call_later(ANSWER_TIMEOUT_S, self._on_timeout)
+        timer = loop.call_later(RESPONSE_TIMEOUT_S, self._on_timeout)
         try:
             status, _, body = await connection.exchange(request)
         except ConnectionLost as error:
@@ -103,7 +103,7 @@ class HttpClient:
         self._connection.close()
 
 
-def head_of(path: str, host: str, token: str, method: str = "POST") -> bytes:
+def build_request_head(path: str, host: str, token: str, method: str = "POST") -> bytes:
     """Build the request line and headers of an authenticated JSON request."""
     lines = (
         f"{method} {path} HTTP/1.1",
@@ -116,12 +116,12 @@ def head_of(path: str, host: str, token: str, method: str = "POST") -> bytes:
 
 # Number of candle designs over which the benchmark spreads its purchases. Each purchase
 # locks its design's database row, so a single design would be a bottleneck.
-DESIGNS = 8
-GENERATOR = "generator"
+DESIGN_COUNT = 8
+LOAD_GENERATOR_ROLE = "generator"
 
 
 @dataclass(frozen=True)
-class Candle:
+class PricedDesign:
     """A candle design (shape, size and scent) and its price."""
 
     shape: int
@@ -129,7 +129,7 @@ class Candle:
     scent: int
     price: int
 
-    def purchase(self) -> bytes:
+    def purchase_body(self) -> bytes:
         """Return the JSON body of a purchase request. The caller replaces the `%s` in
         the body with a unique order reference, in hex.
         """
@@ -143,7 +143,7 @@ class Candle:
         return json.dumps(body).encode()
 
 
-class RungClient:
+class DeploymentClient:
     """A benchmark client for a running shop deployment.
 
     The constructor takes the deployment's data directory. It raises CentralError if the
@@ -151,29 +151,29 @@ class RungClient:
     """
 
     def __init__(self, folder: Path) -> None:
-        layout = Layout(folder)
+        layout = DirectoryLayout(folder)
         if not layout.is_locked():
             raise CentralError(
                 f"nothing is running in {folder}: start it with 'chandlery central up'"
             )
         layout.check_is_shop()
-        self._admin = json.loads(layout.admin.read_text())
-        known = json.loads(layout.descriptor.read_text())
-        self._control = Path(known["control"])
-        place = urlsplit(str(known["endpoints"][0]["url"]))
-        self.host, self.port = str(place.hostname), place.port or 80
-        auditor = Dsn.parse(self._admin["dsn"])
-        role = ShopNames(auditor.options["dbname"]).web
-        self.dsn = auditor.replacing(
+        self._admin_config = json.loads(layout.admin.read_text())
+        descriptor = json.loads(layout.descriptor.read_text())
+        self._control_socket = Path(descriptor["control"])
+        url_parts = urlsplit(str(descriptor["endpoints"][0]["url"]))
+        self.host, self.port = str(url_parts.hostname), url_parts.port or 80
+        auditor = Dsn.parse(self._admin_config["dsn"])
+        role = DatabaseNames(auditor.options["dbname"]).web_role
+        self.dsn = auditor.with_options(
             user=role, password="", target_session_attrs="read-write"
         ).url
         # Prepared statements do not work through a connection pooler. Behind a pooler,
         # the shop does not use them, so pgbench must not use them either.
-        self.query_mode = "extended" if self._admin.get("pooled") else "prepared"
+        self.query_mode = "extended" if self._admin_config.get("pooled") else "prepared"
         self.password = layout.secrets().shop
         # Each entry is (account id, session token).
         self.accounts: list[tuple[int, str]] = []
-        self.candles: list[Candle] = []
+        self.designs: list[PricedDesign] = []
         self.catalogue_version = 0
 
     async def prepare(self, shoppers: int) -> None:
@@ -185,89 +185,96 @@ class RungClient:
             "count": shoppers,
             "delivery": "0x0a",
         }
-        admin = {"Authorization": f"Bearer {self._admin['token']}"}
-        url = f"{self._admin['urls'][0]}/admin/provision"
-        timeout = aiohttp.ClientTimeout(total=ANSWER_TIMEOUT_S)
+        admin = {"Authorization": f"Bearer {self._admin_config['token']}"}
+        url = f"{self._admin_config['urls'][0]}/admin/provision"
+        timeout = aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_S)
         async with aiohttp.ClientSession(timeout=timeout) as http:
             async with http.post(url, json=body, headers=admin) as reply:
-                made = (await reply.json())["accounts"]
+                accounts = (await reply.json())["accounts"]
             shelf = f"http://{self.host}:{self.port}/api/catalogue"
             async with http.get(shelf) as reply:
-                shown = await reply.json()
-        self.accounts = [(int(entry["account"]), entry["token"]) for entry in made]
-        self.catalogue_version = shown["version"]
-        fullest = sorted(shown["skus"], key=lambda sku: -sku["stock"])[:DESIGNS]
-        self.candles = [
-            Candle(**sku["design"], price=int(sku["price"])) for sku in fullest
+                catalogue = await reply.json()
+        self.accounts = [(int(entry["account"]), entry["token"]) for entry in accounts]
+        self.catalogue_version = catalogue["version"]
+        fullest = sorted(catalogue["skus"], key=lambda sku: -sku["stock"])[
+            :DESIGN_COUNT
+        ]
+        self.designs = [
+            PricedDesign(**sku["design"], price=int(sku["price"])) for sku in fullest
         ]
 
     async def connect(self) -> HttpClient:
         """Open a connection to the shop's public endpoint."""
         return await HttpClient.connect(self.host, self.port)
 
-    async def cpu_s(self) -> dict[str, float]:
+    async def cpu_s_by_role(self) -> dict[str, float]:
         """Return the CPU seconds used so far by each server role (such as "web" or
         "database") and by the load generator.
         """
-        listing = await ask(self._control, "list")
+        listing = await request_once(self._control_socket, "list")
         spent: dict[str, float] = defaultdict(float)
         for entry in listing["components"]:
             spent[entry["role"]] += entry["cpu_seconds"]
         used = resource.getrusage(resource.RUSAGE_SELF)
-        spent[GENERATOR] = used.ru_utime + used.ru_stime
+        spent[LOAD_GENERATOR_ROLE] = used.ru_utime + used.ru_stime
         return spent
 
 
-STATIC = "static"
-ORDER = "order"
-ROUTE_SHOPPERS = 8
-ROUTE_S = 1.5
+STATIC_ROUTE = "static"
+ORDER_ROUTE = "order"
+ROUTE_CLIENT_COUNT = 8
+ROUTE_DURATION_S = 1.5
 ROUTE_WARMUP_S = 0.3
 
 # CPU microseconds per request, keyed by HTTP route and then by server role.
-Costs = Mapping[str, Mapping[str, float]]
-Request = Callable[[HttpClient], Awaitable[tuple[int, bytes]]]
+CpuCostsByRoute = Mapping[str, Mapping[str, float]]
+RequestSender = Callable[[HttpClient], Awaitable[tuple[int, bytes]]]
 
 
-def measure_routes(folder: Path, seconds: float = ROUTE_S) -> Costs:
+def measure_routes(folder: Path, seconds: float = ROUTE_DURATION_S) -> CpuCostsByRoute:
     """Measure the CPU time per request of each HTTP route.
 
     `folder` is the directory of a running shop deployment. `seconds` is the duration of
     the measurement for each route.
     """
-    return uvloop.run(_measure_routes(RungClient(folder), seconds))
+    return uvloop.run(_measure_routes(DeploymentClient(folder), seconds))
 
 
-async def _measure_routes(rung: RungClient, seconds: float) -> Costs:
-    found = {}
-    await rung.prepare(ROUTE_SHOPPERS)
-    for route in (STATIC, "browse", "quote", "profile", "track", ORDER):
-        await ask_for(rung, route, ROUTE_WARMUP_S)
-        before = await rung.cpu_s()
-        count = await ask_for(rung, route, seconds)
-        after = await rung.cpu_s()
-        found[route] = {
+async def _measure_routes(
+    topology: DeploymentClient, seconds: float
+) -> CpuCostsByRoute:
+    costs = {}
+    await topology.prepare(ROUTE_CLIENT_COUNT)
+    for route in (STATIC_ROUTE, "browse", "quote", "profile", "track", ORDER_ROUTE):
+        await load_test_route(topology, route, ROUTE_WARMUP_S)
+        before = await topology.cpu_s_by_role()
+        count = await load_test_route(topology, route, seconds)
+        after = await topology.cpu_s_by_role()
+        costs[route] = {
             role: (used - before.get(role, 0.0)) / count * 1e6
             for role, used in after.items()
-            if role != GENERATOR
+            if role != LOAD_GENERATOR_ROLE
         }
-    return found
+    return costs
 
 
-NO_DATABASE = "  CPU time of the external database: not measured"
+EXTERNAL_DATABASE_NOTE = "  CPU time of the external database: not measured"
 
 
-def lacks_database(by_role: Mapping[str, float]) -> bool:
+def lacks_database_cpu(by_role: Mapping[str, float]) -> bool:
     """Return whether CPU times lack the database, because it is an external server."""
     return "web" in by_role and "database" not in by_role
 
 
-def report_routes(costs: Costs) -> list[str]:
+def format_route_costs(costs: CpuCostsByRoute) -> list[str]:
     """Format the CPU cost of each route as lines of text."""
-    floor = max(1.0, sum(costs[STATIC].values()))
+    floor = max(1.0, sum(costs[STATIC_ROUTE].values()))
     lines = ["  CPU time per request: route, us on all servers, ratio to a static file"]
-    if lacks_database(costs[STATIC]):
-        lines = [lines[0].replace("all servers", "the web tier"), NO_DATABASE]
+    if lacks_database_cpu(costs[STATIC_ROUTE]):
+        lines = [
+            lines[0].replace("all servers", "the web tier"),
+            EXTERNAL_DATABASE_NOTE,
+        ]
     for route, by_role in costs.items():
         total = sum(by_role.values())
         parts = ", ".join(f"{r} {us:.0f}" for r, us in by_role.items() if us >= 1)
@@ -275,18 +282,24 @@ def report_routes(costs: Costs) -> list[str]:
     return lines
 
 
-async def ask_for(rung: RungClient, route: str, seconds: float) -> int:
+async def load_test_route(rung: DeploymentClient, route: str, seconds: float) -> int:
     """Send back-to-back requests to one HTTP route from every benchmark account.
 
     Return the number of responses. Raises CentralError if a request fails.
     """
-    requests = [await _request_of(rung, route, n) for n in range(len(rung.accounts))]
+    requests = [
+        await _make_request_sender(rung, route, n) for n in range(len(rung.accounts))
+    ]
     until = time.monotonic() + seconds
-    return sum(await asyncio.gather(*(_shopper(rung, r, until) for r in requests)))
+    return sum(
+        await asyncio.gather(*(_run_client_loop(rung, r, until) for r in requests))
+    )
 
 
-async def _shopper(rung: RungClient, request: Request, until: float) -> int:
-    client, count = await rung.connect(), 0
+async def _run_client_loop(
+    topology: DeploymentClient, request: RequestSender, until: float
+) -> int:
+    client, count = await topology.connect(), 0
     try:
         while not count or time.monotonic() < until:
             status, answer = await request(client)
@@ -298,21 +311,26 @@ async def _shopper(rung: RungClient, request: Request, until: float) -> int:
     return count
 
 
-async def _request_of(rung: RungClient, route: str, number: int) -> Request:
+async def _make_request_sender(
+    topology: DeploymentClient, route: str, number: int
+) -> RequestSender:
     """Return a function that sends one request to `route`. The request is made as the
     benchmark account with the index `number`.
     """
-    host, token = f"{rung.host}:{rung.port}", rung.accounts[number][1]
-    candle = rung.candles[number % len(rung.candles)]
-    buying, purchase = head_of("/api/orders", host, token), candle.purchase()
+    host, token = f"{topology.host}:{topology.port}", topology.accounts[number][1]
+    candle = topology.designs[number % len(topology.designs)]
+    buying, purchase = (
+        build_request_head("/api/orders", host, token),
+        candle.purchase_body(),
+    )
 
     def buy(client: HttpClient) -> Awaitable[tuple[int, bytes]]:
         return client.post(buying, purchase % os.urandom(32).hex().encode())
 
-    if route == ORDER:
+    if route == ORDER_ROUTE:
         return buy
     if route == "quote":
-        head = head_of("/api/quote", host, token)
+        head = build_request_head("/api/quote", host, token)
         body = b'{"design": {"shape": %d, "size": %d, "scent": %d}, "quantity": 1}' % (
             candle.shape,
             candle.size,
@@ -320,30 +338,32 @@ async def _request_of(rung: RungClient, route: str, number: int) -> Request:
         )
         return lambda client: client.post(head, body)
     path = {
-        STATIC: "/static/shop.css",
+        STATIC_ROUTE: "/static/shop.css",
         "browse": "/api/catalogue",
         "profile": "/api/profile",
     }.get(route)
     if path is None:
-        client = await rung.connect()
+        client = await topology.connect()
         _, order = await buy(client)
         client.close()
         path = f"/api/orders/{json.loads(order)['id']}"
-    asked = head_of(path, host, token, "GET")
-    return lambda client: client.get(asked)
+    request_head = build_request_head(path, host, token, "GET")
+    return lambda client: client.get(request_head)
 
 
-SHOPPERS = 16
-TURNS = 3
-TURN_S = 5.0
+CLIENT_COUNT = 16
+RUN_COUNT = 3
+RUN_DURATION_S = 5.0
 WARMUP_S = 2.0
-WINDOW_S = 604800
-TPS = re.compile(r"^tps = ([0-9.]+)", re.MULTILINE)
-FAILED = re.compile(r"^number of failed transactions: (\d+)", re.MULTILINE)
+ORDER_DEADLINE_S = 604800
+PGBENCH_TPS_PATTERN = re.compile(r"^tps = ([0-9.]+)", re.MULTILINE)
+PGBENCH_FAILED_PATTERN = re.compile(
+    r"^number of failed transactions: (\d+)", re.MULTILINE
+)
 
 
 @dataclass(frozen=True)
-class Measured:
+class BenchmarkResult:
     """The results of a benchmark, with the orders per second of each run."""
 
     shop: tuple[float, ...]
@@ -357,7 +377,7 @@ class Measured:
     cpu_us_per_statement: float
 
     @property
-    def ratio(self) -> float:
+    def throughput_ratio(self) -> float:
         """The median throughput of pgbench divided by that of the shop."""
         return statistics.median(self.pgbench) / statistics.median(self.shop)
 
@@ -366,15 +386,17 @@ class Measured:
         """The servers' CPU time for an order placed through the shop, divided by their
         CPU time for an order placed by pgbench.
         """
-        servers = (us for r, us in self.cpu_us_per_order.items() if r != GENERATOR)
+        servers = (
+            us for r, us in self.cpu_us_per_order.items() if r != LOAD_GENERATOR_ROLE
+        )
         return sum(servers) / max(1.0, self.cpu_us_per_statement)
 
-    def document(self) -> dict[str, Any]:
-        is_partial = lacks_database(self.cpu_us_per_order)
+    def to_json(self) -> dict[str, Any]:
+        is_partial = lacks_database_cpu(self.cpu_us_per_order)
         return {
             "shop_orders_per_s": [round(rate, 1) for rate in self.shop],
             "pgbench_orders_per_s": [round(rate, 1) for rate in self.pgbench],
-            "ratio": round(self.ratio, 3),
+            "ratio": round(self.throughput_ratio, 3),
             "generator_cores": round(self.generator_cores, 2),
             "cpu_us_per_order": {
                 role: round(spent) for role, spent in self.cpu_us_per_order.items()
@@ -387,100 +409,111 @@ class Measured:
         }
 
 
-def measure(folder: Path, turns: int = TURNS, turn_s: float = TURN_S) -> Measured:
+def run_benchmark(
+    folder: Path, turns: int = RUN_COUNT, turn_s: float = RUN_DURATION_S
+) -> BenchmarkResult:
     """Benchmark a running shop deployment, given its data directory.
 
     Raises CentralError if an order fails.
     """
-    return uvloop.run(_measure(RungClient(folder), turns, turn_s))
+    return uvloop.run(_run_benchmark(DeploymentClient(folder), turns, turn_s))
 
 
-async def _measure(rung: RungClient, turns: int, turn_s: float) -> Measured:
+async def _run_benchmark(
+    topology: DeploymentClient, rounds: int, round_s: float
+) -> BenchmarkResult:
     shop, pgbench = [], []
     spent: dict[str, float] = defaultdict(float)
-    bare: dict[str, float] = defaultdict(float)
-    bought = asked = 0.0
-    await rung.prepare(SHOPPERS)
-    await ask_for(rung, ORDER, WARMUP_S)
-    for _ in range(turns):
-        before = await rung.cpu_s()
-        began = time.monotonic()
-        count = await ask_for(rung, ORDER, turn_s)
-        shop.append(count / (time.monotonic() - began))
-        between = await rung.cpu_s()
-        pgbench.append(await asyncio.to_thread(_pgbench, rung, turn_s))
-        after = await rung.cpu_s()
+    pgbench_cpu: dict[str, float] = defaultdict(float)
+    bought = pgbench_count = 0.0
+    await topology.prepare(CLIENT_COUNT)
+    await load_test_route(topology, ORDER_ROUTE, WARMUP_S)
+    for _ in range(rounds):
+        before = await topology.cpu_s_by_role()
+        started_s = time.monotonic()
+        count = await load_test_route(topology, ORDER_ROUTE, round_s)
+        shop.append(count / (time.monotonic() - started_s))
+        cpu_between = await topology.cpu_s_by_role()
+        pgbench.append(await asyncio.to_thread(_run_pgbench, topology, round_s))
+        after = await topology.cpu_s_by_role()
         for role in after:
-            spent[role] += between.get(role, 0.0) - before.get(role, 0.0)
-            bare[role] += after[role] - between.get(role, 0.0)
+            spent[role] += cpu_between.get(role, 0.0) - before.get(role, 0.0)
+            pgbench_cpu[role] += after[role] - cpu_between.get(role, 0.0)
         bought += count
-        asked += pgbench[-1] * turn_s
-    return Measured(
+        pgbench_count += pgbench[-1] * round_s
+    return BenchmarkResult(
         tuple(shop),
         tuple(pgbench),
-        spent[GENERATOR] / (turns * turn_s),
+        spent[LOAD_GENERATOR_ROLE] / (rounds * round_s),
         {role: used / bought * 1e6 for role, used in spent.items()},
-        sum(used for role, used in bare.items() if role != GENERATOR) / asked * 1e6,
+        sum(used for role, used in pgbench_cpu.items() if role != LOAD_GENERATOR_ROLE)
+        / pgbench_count
+        * 1e6,
     )
 
 
-def _pgbench(rung: RungClient, duration_s: float) -> float:
+def _run_pgbench(topology: DeploymentClient, duration_s: float) -> float:
     """Run pgbench and return its orders per second."""
     with tempfile.TemporaryDirectory(prefix="chandlery-pgbench-") as folder:
-        argv = [str(find_beside(POSTGRES, "pgbench"))]
-        for number, candle in enumerate(rung.candles):
+        argv = [str(find_companion_tool(POSTGRES, "pgbench"))]
+        for number, candle in enumerate(topology.designs):
             script = Path(folder) / f"candle{number}.sql"
-            script.write_text(_script(rung, candle))
+            script.write_text(_pgbench_script(topology, candle))
             argv += ["-f", str(script)]
-        argv += ["-n", "-M", rung.query_mode, "-c", str(SHOPPERS), "-j", "2"]
-        argv += ["-T", str(int(duration_s)), "-d", rung.dsn]
+        argv += ["-n", "-M", topology.query_mode, "-c", str(CLIENT_COUNT), "-j", "2"]
+        argv += ["-T", str(int(duration_s)), "-d", topology.dsn]
         done = subprocess.run(
             argv,
-            env={**os.environ, "PGPASSWORD": rung.password},
+            env={**os.environ, "PGPASSWORD": topology.password},
             capture_output=True,
             text=True,
             check=False,
         )
-    rate, failed = TPS.search(done.stdout), FAILED.search(done.stdout)
+    rate, failed = (
+        PGBENCH_TPS_PATTERN.search(done.stdout),
+        PGBENCH_FAILED_PATTERN.search(done.stdout),
+    )
     if done.returncode != 0 or rate is None or failed is None or failed[1] != "0":
         raise CentralError(f"pgbench failed: {(done.stdout + done.stderr)[-800:]}")
     return float(rate[1])
 
 
-def _script(rung: RungClient, candle: Candle) -> str:
+def _pgbench_script(topology: DeploymentClient, candle: PricedDesign) -> str:
     """Return a pgbench script with the purchase statement that the web tier sends."""
-    first = min(account for account, _ in rung.accounts)
-    last = max(account for account, _ in rung.accounts)
+    first = min(account for account, _ in topology.accounts)
+    last = max(account for account, _ in topology.accounts)
     return (
         f"\\set buyer random({first}, {last})\n"
         "SELECT * FROM place_order(:buyer, "
         "uuid_send(gen_random_uuid()) || uuid_send(gen_random_uuid()), "
         f"{candle.shape}::smallint, {candle.size}::smallint, "
-        f"{candle.scent}::smallint, 1, {candle.price}, {rung.catalogue_version}, NULL, "
-        f"true, {WINDOW_S});\n"
+        f"{candle.scent}::smallint, 1, {candle.price}, {topology.catalogue_version}, "
+        f"NULL, true, {ORDER_DEADLINE_S});\n"
     )
 
 
-def report(rung: str, measured: Measured) -> list[str]:
+def format_report(rung: str, measured: BenchmarkResult) -> list[str]:
     """Format the benchmark results as lines of text."""
 
     def line(name: str, rates: Sequence[float]) -> str:
-        turns = " ".join(f"{rate:.0f}" for rate in rates)
-        return f"  {name:<9}{statistics.median(rates):8.0f} orders/s   runs: {turns}"
+        round_rates = " ".join(f"{rate:.0f}" for rate in rates)
+        return (
+            f"  {name:<9}{statistics.median(rates):8.0f} orders/s   runs: {round_rates}"
+        )
 
-    bare = f"; pgbench {measured.cpu_us_per_statement:.0f}"
+    pgbench_note = f"; pgbench {measured.cpu_us_per_statement:.0f}"
     ratio = f"  CPU ratio {measured.cpu_ratio:.2f} (the shop's servers over pgbench's)"
-    if lacks_database(measured.cpu_us_per_order):
-        bare, ratio = "", f"{NO_DATABASE}, so there is no CPU ratio"
+    if lacks_database_cpu(measured.cpu_us_per_order):
+        pgbench_note, ratio = "", f"{EXTERNAL_DATABASE_NOTE}, so there is no CPU ratio"
     return [
-        f"{rung}: {SHOPPERS} closed-loop clients, {DESIGNS} designs, {os.cpu_count()} "
-        "cores shared by all processes",
+        f"{rung}: {CLIENT_COUNT} closed-loop clients, {DESIGN_COUNT} designs, "
+        f"{os.cpu_count()} cores shared by all processes",
         line("shop", measured.shop),
         line("pgbench", measured.pgbench),
         "  CPU time per order, us: "
         + ", ".join(f"{r} {us:.0f}" for r, us in measured.cpu_us_per_order.items())
-        + bare,
+        + pgbench_note,
         ratio,
-        f"  throughput ratio {measured.ratio:.2f} (pgbench over shop); the shop's "
-        f"load generator used {measured.generator_cores:.2f} cores",
+        f"  throughput ratio {measured.throughput_ratio:.2f} (pgbench over shop); the "
+        f"shop's load generator used {measured.generator_cores:.2f} cores",
     ]

@@ -15,7 +15,7 @@ from typing import TypeAlias
 
 UP_TIMEOUT_S = 90.0
 SERVICE_UP_TIMEOUT_S = 600.0  # Up to eight copies start one at a time.
-Verbs: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
+Subparsers: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -29,25 +29,25 @@ def configure(parser: argparse.ArgumentParser) -> None:
     _configure_up(verbs)
 
     down = verbs.add_parser("down", help="stop a topology and keep its data")
-    add_existing(down)
+    add_deployment_selector(down)
     down.set_defaults(run=run_down)
 
     status = verbs.add_parser(
         "status", help="show each component's state and resource usage"
     )
-    add_existing(status)
+    add_deployment_selector(status)
     status.set_defaults(run=run_status)
-    configure_more(verbs)
+    configure_other_commands(verbs)
 
 
-def configure_more(verbs: Verbs) -> None:
+def configure_other_commands(verbs: Subparsers) -> None:
     """Add the subcommands other than `up`, `down` and `status`."""
     _configure_manifests(verbs)
-    _configure_upkeep(verbs)
+    _configure_maintenance(verbs)
     _configure_bench(verbs)
 
 
-def _configure_up(verbs: Verbs) -> None:
+def _configure_up(verbs: Subparsers) -> None:
     up = verbs.add_parser("up", help="start a topology and print its URL")
     up.add_argument(
         "rung",
@@ -55,15 +55,15 @@ def _configure_up(verbs: Verbs) -> None:
         help="the topology: single, database, vertical, horizontal, replicated, "
         "cached, cdn, redundant or multi-region",
     )
-    add_place(up)
-    _add_sizes(up)
+    add_dir_and_json_options(up)
+    _add_size_options(up)
     up.add_argument(
         "--cores",
         type=float,
         help="size each server's workers for this many CPU cores, such as 0.5 or 4; "
         "it sets no limit (default: the web servers share all cores)",
     )
-    _add_addresses(up)
+    _add_address_options(up)
     up.add_argument(
         "--dcs",
         default="raft",
@@ -125,7 +125,7 @@ def _add_service(up: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_addresses(up: argparse.ArgumentParser) -> None:
+def _add_address_options(up: argparse.ArgumentParser) -> None:
     up.add_argument(
         "--host",
         default="127.0.0.1",
@@ -138,7 +138,7 @@ def _add_addresses(up: argparse.ArgumentParser) -> None:
     )
 
 
-def _configure_manifests(verbs: Verbs) -> None:
+def _configure_manifests(verbs: Subparsers) -> None:
     manifests = verbs.add_parser(
         "manifests", help="write Docker Compose or Kubernetes manifests for a topology"
     )
@@ -154,7 +154,7 @@ def _configure_manifests(verbs: Verbs) -> None:
     manifests.add_argument(
         "--out", type=Path, help="output directory (default: ./manifests-RUNG-FORMAT)"
     )
-    _add_sizes(manifests)
+    _add_size_options(manifests)
     manifests.add_argument(
         "--dcs",
         default="raft",
@@ -205,11 +205,11 @@ def _add_benchmark_host(manifests: argparse.ArgumentParser) -> None:
     )
 
 
-def _configure_upkeep(verbs: Verbs) -> None:
+def _configure_maintenance(verbs: Subparsers) -> None:
     switchover = verbs.add_parser(
         "switchover", help="promote a standby to primary, without data loss"
     )
-    add_existing(switchover)
+    add_deployment_selector(switchover)
     switchover.add_argument(
         "--to",
         metavar="NODE",
@@ -220,7 +220,7 @@ def _configure_upkeep(verbs: Verbs) -> None:
     restart = verbs.add_parser(
         "restart", help="restart components one by one, without an outage"
     )
-    add_existing(restart)
+    add_deployment_selector(restart)
     restart.add_argument(
         "--component",
         action="append",
@@ -234,7 +234,7 @@ def _configure_upkeep(verbs: Verbs) -> None:
         "copy",
         help="copy orders and customers into another topology that has no orders",
     )
-    add_existing(copy)
+    add_deployment_selector(copy)
     copy.add_argument(
         "--to",
         metavar="DIR",
@@ -247,18 +247,18 @@ def _configure_upkeep(verbs: Verbs) -> None:
     password = verbs.add_parser(
         "password", help="issue a password reset code for a customer"
     )
-    add_existing(password)
+    add_deployment_selector(password)
     password.add_argument("name", metavar="NAME", help="name of the customer's account")
     password.set_defaults(run=run_password)
 
 
-def _configure_bench(verbs: Verbs) -> None:
+def _configure_bench(verbs: Subparsers) -> None:
     bench = verbs.add_parser(
         "bench",
         help="compare order throughput with pgbench, and measure CPU time per route "
         "(about 50 s)",
     )
-    add_existing(bench)
+    add_deployment_selector(bench)
     bench.add_argument(
         "--within",
         type=float,
@@ -270,7 +270,7 @@ def _configure_bench(verbs: Verbs) -> None:
     bench.set_defaults(run=run_bench)
 
 
-def _add_sizes(parser: argparse.ArgumentParser) -> None:
+def _add_size_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--servers",
         type=int,
@@ -300,7 +300,7 @@ def _add_database_name(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def add_place(parser: argparse.ArgumentParser) -> None:
+def add_dir_and_json_options(parser: argparse.ArgumentParser) -> None:
     """Add the `--dir` and `--json` options."""
     parser.add_argument(
         "--dir",
@@ -310,7 +310,7 @@ def add_place(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
 
 
-def add_existing(parser: argparse.ArgumentParser) -> None:
+def add_deployment_selector(parser: argparse.ArgumentParser) -> None:
     """Add the arguments that select an existing shop deployment, by topology name or by
     directory.
     """
@@ -320,7 +320,7 @@ def add_existing(parser: argparse.ArgumentParser) -> None:
         nargs="?",
         help="the topology's name or its data directory; optional with --dir",
     )
-    add_place(parser)
+    add_dir_and_json_options(parser)
 
 
 def default_folder(rung: str) -> Path:
@@ -328,56 +328,62 @@ def default_folder(rung: str) -> Path:
 
     Raises UsageError if the topology name is unknown.
     """
-    from chandlery.central_baseline.rungs import rung_named
+    from chandlery.central_baseline.rungs import find_topology
 
-    return Path(f"central-{rung_named(rung).name}")
+    return Path(f"central-{find_topology(rung).name}")
 
 
-def existing_rung(arguments: argparse.Namespace) -> tuple[str, Path]:
+def find_deployment(arguments: argparse.Namespace) -> tuple[str, Path]:
     """Find the shop deployment selected on the command line. Return its topology name
     and its data directory.
     """
-    from chandlery.central_baseline.config import Layout
+    from chandlery.central_baseline.config import DirectoryLayout
     from chandlery.central_baseline.errors import RefusedError, UsageError
     from chandlery.central_baseline.rungs import RUNGS
 
-    named: str | None = arguments.rung
+    requested_name: str | None = arguments.rung
     folder: Path | None = arguments.dir
-    if named is not None and named not in RUNGS and folder is None:
-        if not Path(named).is_dir():
+    if requested_name is not None and requested_name not in RUNGS and folder is None:
+        if not Path(requested_name).is_dir():
             # The argument is neither a topology name nor a directory. This call raises
             # a UsageError that lists the valid topology names.
-            default_folder(named)
-        folder = Path(named)
-        named = None
+            default_folder(requested_name)
+        folder = Path(requested_name)
+        requested_name = None
     if folder is None:
-        if named is None:
+        if requested_name is None:
             raise UsageError("name a topology, or give its directory with --dir")
-        folder = default_folder(named)
-    held = Layout(folder).rung()
-    if named is None and held is None:
+        folder = default_folder(requested_name)
+    stored_name = DirectoryLayout(folder).stored_topology()
+    if requested_name is None and stored_name is None:
         raise UsageError(
             f"{folder} is not a topology's directory: 'chandlery central up' creates "
             "one"
         )
-    if named is not None and held is not None and named != held:
-        raise RefusedError(f"{folder} holds the topology '{held}', not '{named}'")
-    return named or held or "", folder.absolute()
+    if (
+        requested_name is not None
+        and stored_name is not None
+        and requested_name != stored_name
+    ):
+        raise RefusedError(
+            f"{folder} holds the topology '{stored_name}', not '{requested_name}'"
+        )
+    return requested_name or stored_name or "", folder.absolute()
 
 
 def run_up(arguments: argparse.Namespace) -> int:
     """Start a topology, in the foreground or as a daemon."""
-    from chandlery.central_baseline.servers.binaries import check_system
+    from chandlery.central_baseline.servers.binaries import require_linux
 
     # Check the operating system before the imports below, because some of those modules
     # can only be imported on Linux.
-    check_system()
+    require_linux()
     from chandlery.central_baseline import daemon
-    from chandlery.central_baseline.composition.detection import detection_for
-    from chandlery.central_baseline.config import Settings
-    from chandlery.central_baseline.rungs import rung_named
+    from chandlery.central_baseline.composition.detection import detection_timeouts_for
+    from chandlery.central_baseline.config import DeploymentSettings
+    from chandlery.central_baseline.rungs import find_topology
 
-    settings = Settings(
+    settings = DeploymentSettings(
         rung=arguments.rung,
         folder=(arguments.dir or default_folder(arguments.rung)).absolute(),
         # `--port 0` means any free port, as in the other `chandlery` commands.
@@ -390,28 +396,31 @@ def run_up(arguments: argparse.Namespace) -> int:
         detection_s=arguments.detection_s,
         database_name=arguments.database_name,
         balancers=arguments.balancers,
-        host=getattr(arguments, "host", Settings.host),
+        host=getattr(arguments, "host", DeploymentSettings.host),
         cores=getattr(arguments, "cores", None),
         service=getattr(arguments, "service", None),
         service_dir=getattr(arguments, "service_dir", None),
         service_health=getattr(arguments, "service_health", None),
     )
-    settings.check()
-    detection_for(rung_named(settings.rung), settings.detection_s)
+    settings.validate()
+    detection_timeouts_for(find_topology(settings.rung), settings.detection_s)
     if arguments.foreground:
-        return daemon.up_in_foreground(settings, arguments.json)
+        return daemon.run_in_foreground(settings, arguments.json)
     timeout_s = UP_TIMEOUT_S if settings.service is None else SERVICE_UP_TIMEOUT_S
-    result = daemon.up(settings, timeout_s)
+    result = daemon.start_daemon(settings, timeout_s)
     if arguments.json:
         print(json.dumps(result))
     else:
-        from chandlery.central_baseline.operations import owners_link
+        from chandlery.central_baseline.operations import owner_login_url
 
         print(f"{arguments.rung} is up at {', '.join(result['urls'])}")
         if settings.service is None:
-            print(f"  owner  {owners_link(settings.folder, result['urls'][0])}")
+            print(f"  owner  {owner_login_url(settings.folder, result['urls'][0])}")
         print(f"  folder {result['folder']}")
-        print(f"  stop   chandlery central down {arguments.rung}{_where(arguments)}")
+        print(
+            "  stop   chandlery central down "
+            f"{arguments.rung}{_dir_option_text(arguments)}"
+        )
     return 0
 
 
@@ -419,12 +428,12 @@ def run_down(arguments: argparse.Namespace) -> int:
     """Stop a shop deployment, and print the names of the stopped servers."""
     from chandlery.central_baseline import daemon
 
-    rung, folder = existing_rung(arguments)
-    stopped = daemon.down(folder)
+    topology, folder = find_deployment(arguments)
+    stopped = daemon.stop_deployment(folder)
     if arguments.json:
         print(json.dumps({"stopped": stopped}))
     elif stopped is None:
-        print(f"{rung} was not running in {folder}")
+        print(f"{topology} was not running in {folder}")
     else:
         print(f"stopped {', '.join(stopped)}")
     return 0
@@ -437,39 +446,39 @@ def run_status(arguments: argparse.Namespace) -> int:
 
     from chandlery.central_baseline import operations as operating
 
-    rung, folder = existing_rung(arguments)
-    found = operating.rung_status(folder)
+    topology, folder = find_deployment(arguments)
+    status = operating.deployment_status(folder)
     if arguments.json:
-        print(json.dumps(found))
+        print(json.dumps(status))
     else:
-        for line in operating.status_lines(rung, found):
+        for line in operating.status_lines(topology, status):
             print(line)
-    healthy = found["up"] and all(
-        component["state"] == "running" for component in found["components"]
+    healthy = status["up"] and all(
+        component["state"] == "running" for component in status["components"]
     )
     return 0 if healthy else 1
 
 
-def _where(arguments: argparse.Namespace) -> str:
+def _dir_option_text(arguments: argparse.Namespace) -> str:
     return f" --dir {quote(str(arguments.dir))}" if arguments.dir else ""
 
 
 def run_manifests(arguments: argparse.Namespace) -> int:
     """Write the deployment manifests and print their paths."""
-    from chandlery.central_baseline.addresses import shop_names
-    from chandlery.central_baseline.dns import shop_name
+    from chandlery.central_baseline.addresses import parse_shop_names
+    from chandlery.central_baseline.dns import normalize_domain
     from chandlery.central_baseline.manifests.blueprint import (
-        NAME,
-        etcd_hosts,
-        options_for,
-        region_addresses,
+        SHOP_DOMAIN,
+        build_manifest_options,
+        parse_etcd_hosts,
+        parse_region_addresses,
     )
-    from chandlery.central_baseline.manifests.target import how_to_measure
+    from chandlery.central_baseline.manifests.target import benchmark_instructions
     from chandlery.central_baseline.manifests.writing import write_manifests
-    from chandlery.common.endpoints import client_host
+    from chandlery.common.endpoints import parse_client_host
 
     options = replace(
-        options_for(
+        build_manifest_options(
             arguments.rung,
             arguments.servers,
             arguments.replicas,
@@ -477,16 +486,16 @@ def run_manifests(arguments: argparse.Namespace) -> int:
             arguments.balancers,
         ),
         includes_etcd=arguments.dcs == "etcd3" and not arguments.etcd,
-        etcd_hosts=etcd_hosts(arguments.etcd),
-        addresses=region_addresses(arguments.address),
-        domain=shop_name(arguments.domain or NAME),
-        names=shop_names(arguments.database_name, arguments.database_dsn),
-        hosts=tuple(map(client_host, arguments.host)),
+        etcd_hosts=parse_etcd_hosts(arguments.etcd),
+        addresses=parse_region_addresses(arguments.address),
+        domain=normalize_domain(arguments.domain or SHOP_DOMAIN),
+        names=parse_shop_names(arguments.database_name, arguments.database_dsn),
+        hosts=tuple(map(parse_client_host, arguments.host)),
     )
     name = f"manifests-{arguments.rung}-{arguments.format}"
     paths = write_manifests(options, arguments.format, arguments.out or Path(name))
     print(*paths, sep="\n", flush=True)
-    print(how_to_measure(options, arguments.format, paths[-1]), file=sys.stderr)
+    print(benchmark_instructions(options, arguments.format, paths[-1]), file=sys.stderr)
     return 0
 
 
@@ -494,7 +503,7 @@ def run_switchover(arguments: argparse.Namespace) -> int:
     """Move the primary role to another database node, and print the new primary."""
     from chandlery.central_baseline import operations as operating
 
-    _, folder = existing_rung(arguments)
+    _, folder = find_deployment(arguments)
     before, after = operating.switchover(folder, arguments.to)
     if arguments.json:
         print(json.dumps({"from": before, "to": after}))
@@ -509,7 +518,7 @@ def run_restart(arguments: argparse.Namespace) -> int:
     """
     from chandlery.central_baseline import operations as operating
 
-    _, folder = existing_rung(arguments)
+    _, folder = find_deployment(arguments)
     done = []
     for name in operating.rolling_restart(folder, arguments.component):
         done.append(name)
@@ -524,10 +533,10 @@ def run_copy(arguments: argparse.Namespace) -> int:
     """Copy all orders to another shop deployment, and print the number of orders."""
     from chandlery.central_baseline import operations as operating
 
-    _, folder = existing_rung(arguments)
+    _, folder = find_deployment(arguments)
     count = operating.copy_orders(folder, arguments.to)
-    told = f"copied {count:,} order{'' if count == 1 else 's'}"
-    print(json.dumps({"orders": count}) if arguments.json else told)
+    summary = f"copied {count:,} order{'' if count == 1 else 's'}"
+    print(json.dumps({"orders": count}) if arguments.json else summary)
     return 0
 
 
@@ -535,9 +544,13 @@ def run_password(arguments: argparse.Namespace) -> int:
     """Print a password reset code for a customer."""
     from chandlery.central_baseline import operations as operating
 
-    _, folder = existing_rung(arguments)
-    code = operating.code_for(folder, arguments.name)
-    print(json.dumps(code) if arguments.json else operating.sentence(code))
+    _, folder = find_deployment(arguments)
+    code = operating.request_reset_code(folder, arguments.name)
+    print(
+        json.dumps(code)
+        if arguments.json
+        else operating.format_reset_instructions(code)
+    )
     return 0
 
 
@@ -546,37 +559,49 @@ def run_bench(arguments: argparse.Namespace) -> int:
     benchmark that.
     """
     from chandlery.central_baseline import benchmark, daemon
-    from chandlery.central_baseline.config import Layout, Settings
+    from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
     from chandlery.central_baseline.errors import UsageError
     from chandlery.central_baseline.rungs import RUNGS
 
     if not 0 < arguments.within < float("inf"):
         raise UsageError("--within must be a ratio above 0")
-    rung = arguments.rung
-    if rung not in RUNGS or arguments.dir or Layout(default_folder(rung)).is_locked():
-        rung, folder = existing_rung(arguments)
-        measured = benchmark.measure(folder)
+    topology = arguments.rung
+    if (
+        topology not in RUNGS
+        or arguments.dir
+        or DirectoryLayout(default_folder(topology)).is_locked()
+    ):
+        topology, folder = find_deployment(arguments)
+        measured = benchmark.run_benchmark(folder)
         costs = benchmark.measure_routes(folder)
     else:
         with tempfile.TemporaryDirectory(prefix="chandlery-bench-") as scratch:
-            home = Path(scratch) / "rung"
-            daemon.up(Settings(rung, home), UP_TIMEOUT_S)
+            deployment_dir = Path(scratch) / "rung"
+            daemon.start_daemon(
+                DeploymentSettings(topology, deployment_dir), UP_TIMEOUT_S
+            )
             try:
-                measured = benchmark.measure(home)
-                costs = benchmark.measure_routes(home)
+                measured = benchmark.run_benchmark(deployment_dir)
+                costs = benchmark.measure_routes(deployment_dir)
             finally:
-                daemon.down(home)
+                daemon.stop_deployment(deployment_dir)
     if arguments.json:
-        each = {
+        us_by_route = {
             route: {role: round(us) for role, us in by_role.items()}
             for route, by_role in costs.items()
         }
-        document = {"rung": rung, **measured.document(), "cpu_us_per_request": each}
+        document = {
+            "rung": topology,
+            **measured.to_json(),
+            "cpu_us_per_request": us_by_route,
+        }
         print(json.dumps(document))
     else:
-        lines = benchmark.report(rung, measured) + benchmark.report_routes(costs)
+        lines = benchmark.format_report(
+            topology, measured
+        ) + benchmark.format_route_costs(costs)
         print("\n".join(lines))
-    return 0 if measured.ratio <= arguments.within else 1
+    return 0 if measured.throughput_ratio <= arguments.within else 1
 
 
 def main() -> int:

@@ -17,13 +17,13 @@ from typing import IO, Any
 from chandlery.central_baseline.addresses import (
     check_dsn,
     check_host,
-    claim_port,
-    shop_names,
+    choose_free_port,
+    parse_shop_names,
 )
-from chandlery.central_baseline.dsn import ShopNames
+from chandlery.central_baseline.dsn import DatabaseNames
 from chandlery.central_baseline.errors import RefusedError, StorageError, UsageError
-from chandlery.central_baseline.rungs import RUNGS, rung_named
-from chandlery.common.documents import Unreadable, read_json, write_json
+from chandlery.central_baseline.rungs import RUNGS, find_topology
+from chandlery.common.documents import UnreadableInputError, read_json, write_json
 from chandlery.common.ports import LOOPBACK, free_ports
 from chandlery.common.processes.children import why_needs_shell
 from chandlery.common.processes.placement import Placement
@@ -33,12 +33,12 @@ MAX_REPLICAS = 4
 MAX_CORES = 256
 # Maximum length of a Unix socket path, in bytes. The kernel allows 107, but HAProxy
 # appends a suffix to the path to form a temporary name.
-MAX_SOCKET_PATH = 96
-FORMAT = 1
+MAX_SOCKET_PATH_BYTES = 96
+FORMAT_VERSION = 1
 
 
 @dataclass(frozen=True)
-class Settings:
+class DeploymentSettings:
     """The options of the command `chandlery central up`.
 
     An option that is None takes the default value of the chosen deployment topology.
@@ -68,47 +68,52 @@ class Settings:
     service_health: str | None = None
 
     @property
-    def names(self) -> ShopNames:
+    def names(self) -> DatabaseNames:
         """The names of the shop's database and roles."""
-        return shop_names(self.database_name, self.database_dsn)
+        return parse_shop_names(self.database_name, self.database_dsn)
 
-    def check(self) -> None:
+    def validate(self) -> None:
         """Raise UsageError for a value out of range, or for an option that this
         topology would ignore.
         """
-        rung = rung_named(self.rung).with_balancers(self.balancers)
-        fewest = self.servers if self.servers is not None else rung.servers
-        replicas = (2, MAX_REPLICAS) if rung.replicas else (0, 0)
-        for flag, asked, (low, high) in (
+        topology = find_topology(self.rung).with_balancers(self.balancers)
+        fewest = self.servers if self.servers is not None else topology.servers
+        replicas = (2, MAX_REPLICAS) if topology.replicas else (0, 0)
+        for flag, value, (low, high) in (
             ("--port", self.port, (1, 65_535)),
-            ("--servers", self.servers, (1, MAX_SERVERS if rung.balanced else 1)),
+            ("--servers", self.servers, (1, MAX_SERVERS if topology.balanced else 1)),
             ("--replicas", self.replicas, replicas),
             ("--autoscale", self.autoscale, (fewest, MAX_SERVERS)),
         ):
-            if asked is not None and not low <= asked <= high:
-                of = "" if flag == "--port" else f" of the topology {rung.name}"
-                wanted = f"between {low} and {high}" if low < high else str(low)
-                raise UsageError(f"{flag}{of} must be {wanted}, not {asked}")
+            if value is not None and not low <= value <= high:
+                topology_note = (
+                    "" if flag == "--port" else f" of the topology {topology.name}"
+                )
+                allowed_range = f"between {low} and {high}" if low < high else str(low)
+                raise UsageError(
+                    f"{flag}{topology_note} must be {allowed_range}, not {value}"
+                )
         if self.cores is not None and not 0 < self.cores <= MAX_CORES:
             raise UsageError(
                 f"--cores must be above 0 and at most {MAX_CORES}, not {self.cores:g}"
             )
-        if self.autoscale is not None and not rung.balanced:
-            raise UsageError(f"--autoscale: {rung.name} has no load balancer")
-        if self.dcs != "raft" and not rung.replicas:
+        if self.autoscale is not None and not topology.balanced:
+            raise UsageError(f"--autoscale: {topology.name} has no load balancer")
+        if self.dcs != "raft" and not topology.replicas:
             raise UsageError(
-                f"--dcs: {rung.name} has no database cluster, so it needs no lease"
+                f"--dcs: {topology.name} has no database cluster, so it needs no lease"
             )
         if self.host != LOOPBACK:
-            if rung.dns_regions:
+            if topology.dns_regions:
                 raise UsageError(
-                    f"--host: {rung.name} emulates its regions on loopback addresses; "
-                    f"to deploy it, use `chandlery central manifests {rung.name}`"
+                    f"--host: {topology.name} emulates its regions on loopback "
+                    "addresses; "
+                    f"to deploy it, use `chandlery central manifests {topology.name}`"
                 )
             check_host(self.host)
         if self.database_dsn is not None:
             check_dsn(self.database_dsn)
-        shop_names(self.database_name, self.database_dsn)
+        parse_shop_names(self.database_name, self.database_dsn)
         self._check_service()
 
     def _check_service(self) -> None:
@@ -119,7 +124,7 @@ class Settings:
         service_words(self.service)
         if not re.fullmatch(r"/[\w.~/?=&%:-]*", self.service_health or "/", re.ASCII):
             raise UsageError("the service's health check must be a path like /health")
-        if rung_named(self.rung).cached:
+        if find_topology(self.rung).cached:
             raise UsageError(
                 f"--service: {self.rung} adds caches that only the shop uses; choose "
                 "replicated or redundant"
@@ -139,8 +144,8 @@ class Settings:
         write_json(path, document)
 
     @classmethod
-    def load(cls, path: Path) -> "Settings":
-        fields = read_document(path)
+    def load(cls, path: Path) -> "DeploymentSettings":
+        fields = read_json_object(path)
         return cls(**{**fields, "folder": Path(fields["folder"])})
 
 
@@ -149,46 +154,46 @@ def service_words(command: str) -> list[str]:
     may contain a secret.
     """
     try:
-        words = shlex.split(command)
+        argv = shlex.split(command)
     except ValueError as error:
         raise UsageError(f"the service's command cannot be parsed: {error}") from None
-    if not words:
+    if not argv:
         raise UsageError("--service needs a command, such as 'node server.js'")
-    if reason := why_needs_shell(words):
+    if reason := why_needs_shell(argv):
         raise UsageError(f"the service's command {reason}")
-    return words
+    return argv
 
 
-def read_document(path: Path) -> dict[str, Any]:
+def read_json_object(path: Path) -> dict[str, Any]:
     """Read a JSON object. Raises StorageError if the file is missing or invalid."""
     try:
-        found = read_json(path)
-    except Unreadable as error:
+        document = read_json(path)
+    except UnreadableInputError as error:
         raise StorageError(f"{path} is damaged: {error}") from None
-    if not isinstance(found, dict):
+    if not isinstance(document, dict):
         raise StorageError(f"{path} is damaged: it holds no JSON object")
-    return found
+    return document
 
 
-def read_if_there(path: Path) -> dict[str, Any] | None:
+def read_json_if_exists(path: Path) -> dict[str, Any] | None:
     """Read a JSON object from a file, or return None if the file does not exist."""
-    return read_document(path) if path.exists() else None
+    return read_json_object(path) if path.exists() else None
 
 
 @dataclass(frozen=True, repr=False)
-class Passwords:
+class DatabasePasswords:
     """The database passwords of the superuser, the web tier and the auditor."""
 
     superuser: str
     shop: str
     auditor: str
 
-    def of(self, role: str) -> str:
+    def for_role(self, role: str) -> str:
         return {"shop": self.shop, "auditor": self.auditor}.get(role, self.superuser)
 
 
 @dataclass(frozen=True, repr=False)
-class Secrets(Passwords):
+class DeploymentSecrets(DatabasePasswords):
     """The passwords and tokens of a shop deployment. They are URL-safe, and are
     generated when the deployment first starts.
     """
@@ -198,11 +203,11 @@ class Secrets(Passwords):
     admin_token: str
 
     @classmethod
-    def fresh(cls) -> "Secrets":
+    def generate(cls) -> "DeploymentSecrets":
         return cls(*(secrets.token_urlsafe(24) for _ in range(6)))
 
 
-class Layout:
+class DirectoryLayout:
     """The paths of the files in a topology's directory."""
 
     def __init__(self, folder: Path) -> None:
@@ -212,47 +217,50 @@ class Layout:
         self.descriptor = self.folder / "descriptor.json"
         self.admin = self.folder / "admin.json"
         self.settings = self.run / "settings.json"
-        self._lock = self.run / "lock"
-        self._rung = self.folder / "rung.json"
-        self._secrets = self.folder / "secrets.json"
+        self._lock_file = self.run / "lock"
+        self._topology_file = self.folder / "rung.json"
+        self._secrets_file = self.folder / "secrets.json"
 
     @property
-    def control(self) -> Path:
+    def control_socket(self) -> Path:
         """The path of the Unix socket on which the process supervisor accepts commands.
 
         Raises UsageError if the path is too long for a Unix socket.
         """
-        inside = self.run / "control.sock"
-        if len(os.fsencode(inside)) <= MAX_SOCKET_PATH:
-            return inside
+        default_path = self.run / "control.sock"
+        if len(os.fsencode(default_path)) <= MAX_SOCKET_PATH_BYTES:
+            return default_path
         raise UsageError(
-            f"{self.folder} is too deep for a Unix socket (at most {MAX_SOCKET_PATH} "
+            f"{self.folder} is too deep for a Unix socket (at most "
+            f"{MAX_SOCKET_PATH_BYTES} "
             "bytes with run/control.sock); choose a shorter --dir"
         )
 
     def log(self, name: str) -> Path:
         return self.logs / f"{name}.log"
 
-    def rung(self) -> str | None:
+    def stored_topology(self) -> str | None:
         """Return the name of the topology that uses this directory, or None if no
         topology has been started in it.
         """
-        named = (read_if_there(self._rung) or {}).get("rung")
-        if named is None:
+        stored_name = (read_json_if_exists(self._topology_file) or {}).get("rung")
+        if stored_name is None:
             return None
-        if not isinstance(named, str) or named not in RUNGS:
-            raise StorageError(f"{self._rung} is damaged: it names no topology")
-        return named
+        if not isinstance(stored_name, str) or stored_name not in RUNGS:
+            raise StorageError(
+                f"{self._topology_file} is damaged: it names no topology"
+            )
+        return stored_name
 
     def check_is_shop(self) -> None:
         """Raise UsageError if the topology runs a user's service."""
-        if (read_if_there(self.admin) or {}).get("service"):
+        if (read_json_if_exists(self.admin) or {}).get("service"):
             raise UsageError(
                 f"the topology in {self.folder} runs a service, and this command needs "
                 "the shop"
             )
 
-    def claim(self, rung: str) -> None:
+    def claim_for_topology(self, rung: str) -> None:
         """Record that this data directory belongs to the deployment topology named in
         `rung`.
 
@@ -260,23 +268,29 @@ class Layout:
         """
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
-            known = read_if_there(self._rung)
-            if known is None:
+            stored = read_json_if_exists(self._topology_file)
+            if stored is None:
                 if any(self.folder.iterdir()):
                     raise RefusedError(
                         f"{self.folder} is not empty and not a topology's directory; "
                         "choose another --dir"
                     )
-                write_json(self._rung, {"format": FORMAT, "rung": rung}, 0o644)
+                write_json(
+                    self._topology_file, {"format": FORMAT_VERSION, "rung": rung}, 0o644
+                )
                 # Make Git ignore this directory, so that the passwords in it are not
                 # committed by accident.
                 (self.folder / ".gitignore").write_text("*\n")
-            elif self.rung() != rung or known.get("format") != FORMAT:
-                held = self.rung()
-                but = f"not '{rung}'" if held != rung else "in another format"
+            elif (
+                self.stored_topology() != rung or stored.get("format") != FORMAT_VERSION
+            ):
+                stored_name = self.stored_topology()
+                mismatch = (
+                    f"not '{rung}'" if stored_name != rung else "in another format"
+                )
                 raise RefusedError(
-                    f"{self.folder} holds the topology '{held}', {but}; choose "
-                    "another --dir"
+                    f"{self.folder} holds the topology '{stored_name}', {mismatch}; "
+                    "choose another --dir"
                 )
             self.run.mkdir(exist_ok=True)
             self.logs.mkdir(exist_ok=True)
@@ -291,7 +305,7 @@ class Layout:
 
         Raises RefusedError if another supervisor already holds the lock.
         """
-        holder = self._lock.open("a")
+        holder = self._lock_file.open("a")
         try:
             fcntl.flock(holder, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
@@ -309,41 +323,43 @@ class Layout:
         """Return the pid of the supervisor running in this directory, or None."""
         if not self.is_locked():
             return None
-        text = self._lock.read_text()
+        text = self._lock_file.read_text()
         return int(text) if text.isdigit() else None
 
     def is_locked(self) -> bool:
         """Return True if a supervisor is running in this directory."""
         if not self.run.is_dir():
             return False
-        with self._lock.open("a") as probe:
+        with self._lock_file.open("a") as probe:
             try:
                 fcntl.flock(probe, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 return True
         return False
 
-    def secrets(self, spread: Placement | None = None) -> Secrets:
+    def secrets(self, spread: Placement | None = None) -> DeploymentSecrets:
         """Load the topology's secrets, generating them on first use. If the shop has
         several hosts, they are derived from the secret that those hosts share.
         """
-        known = read_if_there(self._secrets)
-        if known is not None:
-            return Secrets(**known)
-        made = Secrets.fresh()
+        stored = read_json_if_exists(self._secrets_file)
+        if stored is not None:
+            return DeploymentSecrets(**stored)
+        generated = DeploymentSecrets.generate()
         if spread is not None:
-            made = Secrets(*map(spread.password, asdict(made)))
-        write_json(self._secrets, asdict(made))
-        return made
+            generated = DeploymentSecrets(
+                *map(spread.derive_password, asdict(generated))
+            )
+        write_json(self._secrets_file, asdict(generated))
+        return generated
 
-    def kept_ports(self, name: str, count: int) -> list[int]:
+    def persistent_ports(self, name: str, count: int) -> list[int]:
         """Return the ports of the named server. Free ports are chosen at the server's
         first start, and every later start reuses them.
         """
         path = self.folder / "ports.json"
-        known: dict[str, list[int]] = read_if_there(path) or {}
-        if name in known:
-            return [claim_port(port) for port in known[name]]
-        known[name] = free_ports(count)
-        write_json(path, known, 0o644)
-        return known[name]
+        stored_ports: dict[str, list[int]] = read_json_if_exists(path) or {}
+        if name in stored_ports:
+            return [choose_free_port(port) for port in stored_ports[name]]
+        stored_ports[name] = free_ports(count)
+        write_json(path, stored_ports, 0o644)
+        return stored_ports[name]

@@ -18,32 +18,32 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from chandlery.central_baseline.config import Layout, Settings
+from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
 from chandlery.central_baseline.errors import CentralError, RefusedError, StartError
-from chandlery.central_baseline.supervisor import Plan, Supervisor
+from chandlery.central_baseline.supervisor import DeploymentPlan, Supervisor
 from chandlery.common.documents import parse_json, write_json
-from chandlery.common.installed import PYTHON_MODULE
-from chandlery.common.processes.children import Processes
+from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.processes.children import ProcessManager
 from chandlery.common.processes.control import call_control
 from chandlery.common.processes.descriptor import publish_target
-from chandlery.common.processes.meter import Meter, is_alive
-from chandlery.common.processes.supervisor import sweep
+from chandlery.common.processes.meter import ResourceMeter, is_alive
+from chandlery.common.processes.supervisor import kill_leftover_processes
 
-DOWN_TIMEOUT_S = 60.0
-POLL_S = 0.05
-LOG_TAIL = 1500
+SHUTDOWN_TIMEOUT_S = 60.0
+POLL_INTERVAL_S = 0.05
+LOG_TAIL_CHARS = 1500
 
-OnReady = Callable[[Plan], None]
+ReadyCallback = Callable[[DeploymentPlan], None]
 
 
-def up(settings: Settings, timeout_s: float) -> dict[str, Any]:
+def start_daemon(settings: DeploymentSettings, timeout_s: float) -> dict[str, Any]:
     """Start the process supervisor as a daemon, and wait until the shop is running.
 
     The result has the keys "rung" (the topology name), "urls", "folder" (the data
     directory) and "control" (the path of the supervisor's control socket).
     """
-    layout = Layout(settings.folder)
-    layout.claim(settings.rung)
+    layout = DirectoryLayout(settings.folder)
+    layout.claim_for_topology(settings.rung)
     if layout.is_locked():
         raise RefusedError(
             f"{settings.rung} is already up in {settings.folder}; see "
@@ -52,7 +52,7 @@ def up(settings: Settings, timeout_s: float) -> dict[str, Any]:
     settings.save(layout.settings)
     listening, reporting = os.pipe()
     argv = [
-        *PYTHON_MODULE,
+        *RUN_MODULE_COMMAND,
         "chandlery.central_baseline.daemon",
         str(layout.settings),
         str(reporting),
@@ -68,7 +68,7 @@ def up(settings: Settings, timeout_s: float) -> dict[str, Any]:
         )
     os.close(reporting)
     try:
-        reply = _await_report(listening, timeout_s)
+        reply = _wait_for_start_report(listening, timeout_s)
     except BaseException:
         # Do not leave the daemon running after Ctrl-C or a timeout.
         daemon.send_signal(signal.SIGTERM)
@@ -86,50 +86,50 @@ def up(settings: Settings, timeout_s: float) -> dict[str, Any]:
         "rung": settings.rung,
         "urls": reply["urls"],
         "folder": str(layout.folder),
-        "control": str(layout.control),
+        "control": str(layout.control_socket),
     }
 
 
-def up_in_foreground(settings: Settings, as_json: bool) -> int:
+def run_in_foreground(settings: DeploymentSettings, as_json: bool) -> int:
     """Run the supervisor in this process until Ctrl-C, then print what was stopped."""
 
-    def on_ready(plan: Plan) -> None:
+    def on_ready(plan: DeploymentPlan) -> None:
         urls = [endpoint.url for endpoint in plan.endpoints]
         if as_json:
             print(json.dumps({"rung": plan.rung, "urls": urls}), flush=True)
         else:
             print(f"{plan.rung} is up at {', '.join(urls)}; Ctrl-C stops", flush=True)
 
-    stopped = asyncio.run(run_rung(settings, on_ready))
+    stopped = asyncio.run(run_topology(settings, on_ready))
     line = f"stopped {', '.join(stopped) or 'nothing'}"
     print(json.dumps({"stopped": stopped}) if as_json else line)
     return 0
 
 
-def down(folder: Path) -> list[str] | None:
+def stop_deployment(folder: Path) -> list[str] | None:
     """Stop a shop deployment, given its data directory.
 
     Return the names of the stopped servers, or None if nothing was running.
     """
-    layout = Layout(folder)
+    layout = DirectoryLayout(folder)
     if not layout.is_locked():
         # No supervisor process is running. A killed supervisor may have left servers
         # running, so stop any such servers.
-        return ["leftovers"] if sweep(layout.folder) else None
+        return ["leftovers"] if kill_leftover_processes(layout.folder) else None
     pid = layout.supervisor_pid()
-    reply = call_control(layout.control, "shutdown", DOWN_TIMEOUT_S)
-    deadline = time.monotonic() + DOWN_TIMEOUT_S
+    reply = call_control(layout.control_socket, "shutdown", SHUTDOWN_TIMEOUT_S)
+    deadline = time.monotonic() + SHUTDOWN_TIMEOUT_S
     while layout.is_locked() or (pid is not None and is_alive(pid)):
         if time.monotonic() > deadline:
             raise CentralError(
                 f"the supervisor in {folder} did not exit; see {layout.logs}"
             )
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
     stopped: list[str] = reply["stopped"]
     return stopped
 
 
-def _await_report(listening: int, timeout_s: float) -> dict[str, Any] | None:
+def _wait_for_start_report(listening: int, timeout_s: float) -> dict[str, Any] | None:
     """Read the JSON message in which the daemon reports whether it started.
 
     Return None if the daemon exited without sending the message.
@@ -138,48 +138,50 @@ def _await_report(listening: int, timeout_s: float) -> dict[str, Any] | None:
     if not ready:
         raise StartError(f"the topology was not up after {timeout_s:.0f} s")
     line = os.read(listening, 65536)
-    said = "the supervisor's report"
-    reply: dict[str, Any] | None = parse_json(line, said) if line else None
+    label = "the supervisor's report"
+    reply: dict[str, Any] | None = parse_json(line, label) if line else None
     return reply
 
 
-def _start_error(reply: dict[str, Any] | None, layout: Layout) -> CentralError:
+def _start_error(reply: dict[str, Any] | None, layout: DirectoryLayout) -> CentralError:
     if reply is not None:
         error = StartError(str(reply["error"]))
         error.exit_code = int(reply.get("exit_code", 1))
         return error
     log = layout.log("supervisor")
-    tail = log.read_text(errors="replace")[-LOG_TAIL:].strip()
+    tail = log.read_text(errors="replace")[-LOG_TAIL_CHARS:].strip()
     return StartError(f"the supervisor ended early; log {log}:\n{tail}")
 
 
-async def run_rung(settings: Settings, on_ready: OnReady) -> list[str]:
+async def run_topology(
+    settings: DeploymentSettings, on_ready: ReadyCallback
+) -> list[str]:
     """Run a topology until shutdown, and return the names of the stopped components."""
     # Import `compose` inside this function, because the import loads all server
     # modules. At module level, the import would slow down commands that start no
     # servers.
-    from chandlery.central_baseline.composition.compose import compose
+    from chandlery.central_baseline.composition.compose import build_plan
 
-    layout = Layout(settings.folder)
-    layout.claim(settings.rung)
+    layout = DirectoryLayout(settings.folder)
+    layout.claim_for_topology(settings.rung)
     lock = layout.lock()
     try:
-        sweep(layout.folder)
-        meter = Meter(str(layout.folder))
-        plan = compose(settings, layout)
+        kill_leftover_processes(layout.folder)
+        meter = ResourceMeter(str(layout.folder))
+        plan = build_plan(settings, layout)
 
         def publish() -> None:
-            _publish(plan, layout.folder)
+            _publish_descriptor(plan, layout.folder)
             write_json(layout.admin, dict(plan.admin))
             on_ready(plan)
 
-        supervisor = Supervisor(plan, Processes(meter.on_death), meter)
-        return await supervisor.supervise(layout.control, publish)
+        supervisor = Supervisor(plan, ProcessManager(meter.on_process_exit), meter)
+        return await supervisor.supervise(layout.control_socket, publish)
     finally:
         lock.close()
 
 
-def _publish(plan: Plan, folder: Path) -> None:
+def _publish_descriptor(plan: DeploymentPlan, folder: Path) -> None:
     publish_target(
         folder,
         "central",
@@ -206,11 +208,11 @@ def main(settings_file: Path, report_to: int) -> int:
         os.write(report_to, json.dumps(document).encode() + b"\n")
         os.close(report_to)
 
-    def on_ready(plan: Plan) -> None:
+    def on_ready(plan: DeploymentPlan) -> None:
         report({"urls": [endpoint.url for endpoint in plan.endpoints]})
 
     try:
-        asyncio.run(run_rung(Settings.load(settings_file), on_ready))
+        asyncio.run(run_topology(DeploymentSettings.load(settings_file), on_ready))
     except (CentralError, OSError) as error:
         code = getattr(error, "exit_code", 4)
         report({"error": str(error), "exit_code": code})

@@ -44,16 +44,16 @@ from dnslib import (
 )
 
 from chandlery.central_baseline.addresses import (
-    EDGE_HEALTH,
-    PORT,
-    SettingsFields,
+    EDGE_HEALTH_PATH,
+    PORT_VALIDATOR,
+    ServerSettingsReader,
     http_status,
     is_port,
 )
 from chandlery.central_baseline.errors import StorageError, UsageError
-from chandlery.common.documents import Unreadable, did_you_mean, read_json
-from chandlery.common.ports import why_taken
-from chandlery.common.settings import Form
+from chandlery.common.documents import UnreadableInputError, did_you_mean, read_json
+from chandlery.common.ports import describe_bind_error
+from chandlery.common.settings import FieldValidator
 
 # The DNS TTL is short so that clients quickly stop using the address of a failed
 # server.
@@ -67,74 +67,80 @@ def _is_ipv4(value: object) -> bool:
         return False
 
 
-IPV4 = Form(_is_ipv4, "an IPv4 address, such as 203.0.113.7,")
-NUMBER = Form(lambda port: str(port).isdecimal() and is_port(int(port)), PORT.wanted)
-SECONDS = Form(
+IPV4_VALIDATOR = FieldValidator(_is_ipv4, "an IPv4 address, such as 203.0.113.7,")
+PORT_NUMBER_VALIDATOR = FieldValidator(
+    lambda port: str(port).isdecimal() and is_port(int(port)), PORT_VALIDATOR.wanted
+)
+SECONDS_VALIDATOR = FieldValidator(
     lambda value: isinstance(value, int | float) and not isinstance(value, bool),
     "a number of seconds",
 )
-TEXT = Form(
+TEXT_VALIDATOR = FieldValidator(
     lambda value: isinstance(value, str) and value.strip() != "",
     "an address to listen on",
 )
-REGIONS = Form(
+REGIONS_VALIDATOR = FieldValidator(
     lambda value: isinstance(value, dict) and value != {},
     "each region and its nearest ones",
 )
-NETWORKS = Form(
+NETWORKS_VALIDATOR = FieldValidator(
     lambda value: isinstance(value, dict),
     "regions by network, such as 203.0.113.0/24,",
 )
 
 
 @dataclass(frozen=True)
-class Edge:
+class EdgeAddress:
     """An edge server (a region's public entry point): its region, its IP address, and
     the port used for health checks.
     """
 
     region: str
-    host: Annotated[str, IPV4]
-    port: Annotated[int, NUMBER]
+    host: Annotated[str, IPV4_VALIDATOR]
+    port: Annotated[int, PORT_NUMBER_VALIDATOR]
 
 
 @dataclass(frozen=True)
 class ZoneSettings:
     """The settings of one name server."""
 
-    name: Annotated[str, Form(lambda name: isinstance(name, str), "the shop's name")]
-    host: Annotated[str, TEXT]
-    port: Annotated[int, NUMBER]
-    edges: tuple[Edge, ...]
+    name: Annotated[
+        str, FieldValidator(lambda name: isinstance(name, str), "the shop's name")
+    ]
+    host: Annotated[str, TEXT_VALIDATOR]
+    port: Annotated[int, PORT_NUMBER_VALIDATOR]
+    edges: tuple[EdgeAddress, ...]
     # This maps each network, in CIDR notation, to its region.
-    networks: Annotated[Mapping[str, str], NETWORKS]
+    networks: Annotated[Mapping[str, str], NETWORKS_VALIDATOR]
     # For each region, this lists the regions from nearest to farthest.
-    distances: Annotated[Mapping[str, tuple[str, ...]], REGIONS]
+    distances: Annotated[Mapping[str, tuple[str, ...]], REGIONS_VALIDATOR]
     default_region: str
-    origin_host: Annotated[str, IPV4]
+    origin_host: Annotated[str, IPV4_VALIDATOR]
     # Seconds between health checks of the edge servers.
-    look_every_s: Annotated[float, SECONDS] = 0.5
-    look_patience_s: Annotated[float, SECONDS] = 1.0
+    look_every_s: Annotated[float, SECONDS_VALIDATOR] = 0.5
+    look_patience_s: Annotated[float, SECONDS_VALIDATOR] = 1.0
 
     @cached_property
-    def by_length(self) -> Mapping[int, Sequence[tuple[int, Mapping[int, str]]]]:
+    def networks_by_prefix_length(
+        self,
+    ) -> Mapping[int, Sequence[tuple[int, Mapping[int, str]]]]:
         """An index of the configured client networks, for longest-prefix matching.
 
         The index maps each IP version to a list of (prefix length, table) pairs,
         longest prefix first. Each table maps network prefixes to regions. Finding a
         client's region therefore takes at most one lookup per prefix length.
         """
-        found: dict[int, dict[int, dict[int, str]]] = {4: {}, 6: {}}
+        by_version: dict[int, dict[int, dict[int, str]]] = {4: {}, 6: {}}
         for text, region in self.networks.items():
-            network = _network(text)
+            network = _parse_network(text)
             prefix = int(network.network_address) >> (
                 network.max_prefixlen - network.prefixlen
             )
-            lengths = found[network.version]
+            lengths = by_version[network.version]
             lengths.setdefault(network.prefixlen, {})[prefix] = region
         return {
             version: sorted(lengths.items(), reverse=True)
-            for version, lengths in found.items()
+            for version, lengths in by_version.items()
         }
 
     def longest_prefix(self, address: str) -> int:
@@ -143,106 +149,110 @@ class ZoneSettings:
         Only networks with the same IP version as `address` count. Address bits beyond
         this length never affect which region is chosen.
         """
-        lengths = self.by_length[_address(address).version]
+        lengths = self.networks_by_prefix_length[_parse_ip_address(address).version]
         return lengths[0][0] if lengths else 0
 
 
-def region_of(settings: ZoneSettings, address: str) -> str:
+def client_region(settings: ZoneSettings, address: str) -> str:
     """Return the region of the most specific network that contains `address`."""
     try:
-        asked = _address(address)
+        client_ip = _parse_ip_address(address)
     except ValueError:
         return settings.default_region
-    for length, regions in settings.by_length[asked.version]:
-        region = regions.get(int(asked) >> (asked.max_prefixlen - length))
+    for length, regions in settings.networks_by_prefix_length[client_ip.version]:
+        region = regions.get(int(client_ip) >> (client_ip.max_prefixlen - length))
         if region is not None:
             return region
     return settings.default_region
 
 
-def answer_for(settings: ZoneSettings, address: str, healthy: Set[str]) -> str:
+def choose_answer_address(
+    settings: ZoneSettings, address: str, healthy: Set[str]
+) -> str:
     """Return the IP address that the DNS answer should contain for a client at
     `address`.
 
     `healthy` is the set of regions whose edge server passes its health checks.
     """
     hosts = {edge.region: edge.host for edge in settings.edges}
-    for region in settings.distances[region_of(settings, address)]:
+    for region in settings.distances[client_region(settings, address)]:
         if region in healthy and region in hosts:
             return hosts[region]
     return settings.origin_host
 
 
-def settings_document(settings: ZoneSettings) -> dict[str, Any]:
+def settings_to_json(settings: ZoneSettings) -> dict[str, Any]:
     """Convert the settings to a JSON-serializable dict."""
     return asdict(settings)
 
 
-def settings_from(document: object) -> ZoneSettings:
+def parse_zone_settings(document: object) -> ZoneSettings:
     """Parse and validate the name server's settings from a JSON document.
 
     Raises UsageError if a setting is invalid.
     """
-    zone = SettingsFields(document, "the zone").record(ZoneSettings)
+    zone = ServerSettingsReader(document, "the zone").read_dataclass(ZoneSettings)
     regions = list(zone.distances)
     for number, edge in enumerate(zone.edges):
-        _region(edge.region, f"edges[{number}].region", regions)
+        _parse_region(edge.region, f"edges[{number}].region", regions)
     if len({edge.region for edge in zone.edges}) < len(zone.edges):
         raise UsageError("edges: a region has two edges, but only one can be used")
     for region, order in zone.distances.items():
         for other in order if isinstance(order, list | tuple) else [None]:
-            _region(other, f"distances.{region}", regions)
+            _parse_region(other, f"distances.{region}", regions)
     for name in ("look_every_s", "look_patience_s"):
         if not 0.01 <= getattr(zone, name) <= 3600:
             raise UsageError(f"{name}: from 0.01 to 3600 seconds are needed")
     return replace(
         zone,
-        name=shop_name(zone.name),
+        name=normalize_domain(zone.name),
         host=zone.host.strip(),
         port=int(zone.port),
         edges=tuple(replace(edge, port=int(edge.port)) for edge in zone.edges),
-        networks=_networks(zone.networks, regions),
+        networks=_parse_client_networks(zone.networks, regions),
         distances={region: tuple(order) for region, order in zone.distances.items()},
-        default_region=_region(zone.default_region, "default_region", regions),
+        default_region=_parse_region(zone.default_region, "default_region", regions),
     )
 
 
-def _region(value: object, place: str, regions: Collection[str]) -> str:
+def _parse_region(value: object, label: str, regions: Collection[str]) -> str:
     if isinstance(value, str) and value in regions:
         return value
-    near = did_you_mean(str(value), regions)
-    raise UsageError(f"{place}: distances has no region {value!r}; {near}")
+    suggestion = did_you_mean(str(value), regions)
+    raise UsageError(f"{label}: distances has no region {value!r}; {suggestion}")
 
 
-def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+def _parse_ip_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     """Parse an IP address, unwrapping the IPv4-mapped form (::ffff:203.0.113.7) that
     dual-stack sockets report.
     """
-    found = ipaddress.ip_address(text)
-    return getattr(found, "ipv4_mapped", None) or found
+    parsed = ipaddress.ip_address(text)
+    return getattr(parsed, "ipv4_mapped", None) or parsed
 
 
-def _network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
+def _parse_network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
     """Parse a network in CIDR notation, allowing host bits as in 203.0.113.1/24."""
     return ipaddress.ip_network(text, strict=False)
 
 
-def _networks(given: Mapping[str, str], regions: Collection[str]) -> dict[str, str]:
-    found: dict[str, str] = {}
-    for text, region in given.items():
+def _parse_client_networks(
+    configured: Mapping[str, str], regions: Collection[str]
+) -> dict[str, str]:
+    networks: dict[str, str] = {}
+    for text, region in configured.items():
         try:
-            network = str(_network(text.strip()))
+            network = str(_parse_network(text.strip()))
         except ValueError as error:
             raise UsageError(
                 f"networks: {error}; use the form 203.0.113.0/24"
             ) from None
-        region = _region(region, f"networks.{text}", regions)
-        if found.setdefault(network, region) != region:
+        region = _parse_region(region, f"networks.{text}", regions)
+        if networks.setdefault(network, region) != region:
             raise UsageError(f"networks: {network} is assigned to two regions")
-    return found
+    return networks
 
 
-def shop_name(value: object) -> str:
+def normalize_domain(value: object) -> str:
     """Normalize a domain name to its form in DNS queries: lower case, IDNA-encoded and
     without a trailing dot.
     """
@@ -255,28 +265,28 @@ def shop_name(value: object) -> str:
     return name
 
 
-NOTHING_TTL_S = 60  # Resolvers may cache a negative answer for this long.
+NEGATIVE_TTL_S = 60  # Resolvers may cache a negative answer for this long.
 # The SOA record's serial, refresh, retry, expire and negative caching TTL. The first
 # four are used only by secondary name servers, which this zone does not have.
-SOA_TIMES = (1, 3600, 600, 86400, NOTHING_TTL_S)
+SOA_TIMES = (1, 3600, 600, 86400, NEGATIVE_TTL_S)
 # A UDP payload of this size avoids IP fragmentation on almost all networks.
-UDP_BYTES = 1232
-CLIENT_SUBNET = 8
+MAX_UDP_PAYLOAD_BYTES = 1232
+CLIENT_SUBNET_OPTION = 8
 # The DNS response code BADVERS is 16. An EDNS record stores the response code without
 # its lowest four bits, so the stored value is 16 >> 4 = 1.
-BAD_VERSION = 1
-ANY_CLASS = 255
-DNSSEC_OK = 0x8000
+EDNS_BAD_VERSION_RCODE = 1
+QCLASS_ANY = 255
+DNSSEC_OK_FLAG = 0x8000
 # This maps each address family to the length of its addresses in bytes.
-FAMILIES = {1: 4, 2: 16}
+ADDRESS_BYTES_BY_FAMILY = {1: 4, 2: 16}
 
 
-class Malformed(ValueError):
+class MalformedQueryError(ValueError):
     """A query has a malformed EDNS record or option."""
 
 
 @dataclass(frozen=True)
-class Subnet:
+class ClientSubnet:
     """An EDNS client subnet option, in which a resolver names the client's network."""
 
     family: int
@@ -285,53 +295,57 @@ class Subnet:
     address: bytes
 
     @classmethod
-    def parse(cls, data: bytes) -> "Subnet":
+    def parse(cls, data: bytes) -> "ClientSubnet":
         """Parse the option's data. Raises Malformed."""
         if len(data) < 4:
-            raise Malformed("the client subnet option is too short")
+            raise MalformedQueryError("the client subnet option is too short")
         family, bits, scope, address = int.from_bytes(data[:2]), *data[2:4], data[4:]
-        size = FAMILIES.get(family, 0)
+        size = ADDRESS_BYTES_BY_FAMILY.get(family, 0)
         if bits > 8 * size or scope or len(address) != (bits + 7) // 8:
-            raise Malformed("the client subnet option has inconsistent lengths")
+            raise MalformedQueryError(
+                "the client subnet option has inconsistent lengths"
+            )
         if int.from_bytes(address) & ((1 << 8 * len(address) - bits) - 1):
-            raise Malformed("the client subnet has bits set beyond its prefix")
+            raise MalformedQueryError(
+                "the client subnet has bits set beyond its prefix"
+            )
         return cls(family, bits, address)
 
     @property
     def host(self) -> str:
         """The first address of the network."""
-        whole = self.address.ljust(FAMILIES[self.family], b"\0")
-        return str(ipaddress.ip_address(whole))
+        padded = self.address.ljust(ADDRESS_BYTES_BY_FAMILY[self.family], b"\0")
+        return str(ipaddress.ip_address(padded))
 
-    def option(self, scope: int) -> EDNSOption:
+    def to_edns_option(self, scope: int) -> EDNSOption:
         """Build the EDNS client subnet option for a DNS response.
 
         `scope` is a prefix length. Resolvers may reuse the answer for all clients whose
         addresses share a prefix of that length.
         """
         head = self.family.to_bytes(2) + bytes((self.bits, scope))
-        return EDNSOption(CLIENT_SUBNET, head + self.address)
+        return EDNSOption(CLIENT_SUBNET_OPTION, head + self.address)
 
 
-def reply_to(
+def build_response(
     settings: ZoneSettings, data: bytes, address: str, healthy: set[str]
 ) -> bytes | None:
     """Return the response to the DNS message `data`, which was received from `address`.
     Return None if the message is not a valid query.
     """
     try:
-        asked = DNSRecord.parse(data)
+        query = DNSRecord.parse(data)
     except (DNSError, ValueError, IndexError, UnicodeError):
         return None
-    if asked.header.qr or len(asked.questions) != 1:
+    if query.header.qr or len(query.questions) != 1:
         return None
-    reply = asked.reply(ra=0, aa=1)
-    extensions = [record for record in asked.ar if record.rtype == QTYPE.OPT]
+    reply = query.reply(ra=0, aa=1)
+    extensions = [record for record in query.ar if record.rtype == QTYPE.OPT]
     is_newer = any(record.ttl >> 16 & 0xFF for record in extensions)
     options = []
     try:
-        subnet = _subnet_of(extensions)
-    except Malformed:
+        subnet = _find_client_subnet(extensions)
+    except MalformedQueryError:
         reply.header.rcode = RCODE.FORMERR
     else:
         # An EDNS scope prefix length of 0 tells resolvers that the answer is valid for
@@ -341,30 +355,35 @@ def reply_to(
         if subnet is not None and subnet.bits:
             address, scope = subnet.host, settings.longest_prefix(subnet.host)
         if subnet is not None:
-            options = [subnet.option(scope)]
+            options = [subnet.to_edns_option(scope)]
         if not is_newer:
-            _answer(reply, settings, address, healthy)
+            _add_answer_records(reply, settings, address, healthy)
     if extensions:
-        ext_rcode = BAD_VERSION if is_newer else 0
-        flags = "do" if extensions[0].ttl & DNSSEC_OK else ""
+        ext_rcode = EDNS_BAD_VERSION_RCODE if is_newer else 0
+        flags = "do" if extensions[0].ttl & DNSSEC_OK_FLAG else ""
         reply.add_ar(
-            EDNS0(flags=flags, ext_rcode=ext_rcode, udp_len=UDP_BYTES, opts=options)
+            EDNS0(
+                flags=flags,
+                ext_rcode=ext_rcode,
+                udp_len=MAX_UDP_PAYLOAD_BYTES,
+                opts=options,
+            )
         )
     packed: bytes = reply.pack()
     return packed
 
 
-def _subnet_of(extensions: list[RR]) -> Subnet | None:
+def _find_client_subnet(extensions: list[RR]) -> ClientSubnet | None:
     if len(extensions) > 1:
-        raise Malformed("two EDNS records")
+        raise MalformedQueryError("two EDNS records")
     for record in extensions:
         for option in record.rdata:
-            if option.code == CLIENT_SUBNET:
-                return Subnet.parse(option.data)
+            if option.code == CLIENT_SUBNET_OPTION:
+                return ClientSubnet.parse(option.data)
     return None
 
 
-def _answer(
+def _add_answer_records(
     reply: DNSRecord, settings: ZoneSettings, address: str, healthy: set[str]
 ) -> None:
     question = reply.q
@@ -374,7 +393,7 @@ def _answer(
         reply.header.rcode = RCODE.NOTIMP
         return
     is_below = name == settings.name or name.endswith(f".{settings.name}")
-    if not is_below or question.qclass not in {CLASS.IN, ANY_CLASS}:
+    if not is_below or question.qclass not in {CLASS.IN, QCLASS_ANY}:
         reply.header.aa = 0
         reply.header.rcode = RCODE.REFUSED
         return
@@ -382,63 +401,69 @@ def _answer(
         settings.name,
         QTYPE.SOA,
         rdata=SOA(settings.name, f"hostmaster.{settings.name}", SOA_TIMES),
-        ttl=NOTHING_TTL_S,
+        ttl=NEGATIVE_TTL_S,
     )
     if name != settings.name:
         reply.header.rcode = RCODE.NXDOMAIN
         reply.add_auth(authority)
     elif question.qtype in {QTYPE.A, QTYPE.ANY}:
-        found = answer_for(settings, address, healthy)
-        reply.add_answer(RR(question.qname, QTYPE.A, rdata=A(found), ttl=TTL_S))
+        answer = choose_answer_address(settings, address, healthy)
+        reply.add_answer(RR(question.qname, QTYPE.A, rdata=A(answer), ttl=TTL_S))
     elif question.qtype == QTYPE.SOA:
         reply.add_answer(authority)
     else:
         reply.add_auth(authority)
 
 
-FAILURES_TO_LEAVE = 2
-IDLE_S = 10.0
+UNHEALTHY_THRESHOLD = 2
+IDLE_TIMEOUT_S = 10.0
 MAX_CONNECTIONS = 200
 
 LOG = logging.getLogger("chandlery.dns")
 
 
-class Health:
+class EdgeHealthChecker:
     """Runs health checks and tracks which regions have a healthy edge server."""
 
     def __init__(self, settings: ZoneSettings) -> None:
         self._settings = settings
-        self._failures = dict.fromkeys((edge.region for edge in settings.edges), 0)
+        self._failure_counts = dict.fromkeys(
+            (edge.region for edge in settings.edges), 0
+        )
 
     @property
-    def regions(self) -> set[str]:
+    def healthy_regions(self) -> set[str]:
         return {
             region
-            for region, failures in self._failures.items()
-            if failures < FAILURES_TO_LEAVE
+            for region, failures in self._failure_counts.items()
+            if failures < UNHEALTHY_THRESHOLD
         }
 
-    async def watch(self) -> None:
+    async def check_periodically(self) -> None:
         """Check the health of every edge server periodically, until cancelled."""
         while True:
-            await asyncio.gather(*(self._look(edge) for edge in self._settings.edges))
+            await asyncio.gather(
+                *(self._check_edge(edge) for edge in self._settings.edges)
+            )
             await asyncio.sleep(self._settings.look_every_s)
 
-    async def _look(self, edge: Edge) -> None:
-        before = self.regions
-        patience_s = self._settings.look_patience_s
-        if await http_status(edge.host, edge.port, EDGE_HEALTH, patience_s) == 200:
-            self._failures[edge.region] = 0
+    async def _check_edge(self, edge: EdgeAddress) -> None:
+        before = self.healthy_regions
+        timeout_s = self._settings.look_patience_s
+        if await http_status(edge.host, edge.port, EDGE_HEALTH_PATH, timeout_s) == 200:
+            self._failure_counts[edge.region] = 0
         else:
-            self._failures[edge.region] += 1
-        if self.regions != before:
-            LOG.warning("healthy edges: %s", ", ".join(sorted(self.regions)) or "none")
+            self._failure_counts[edge.region] += 1
+        if self.healthy_regions != before:
+            LOG.warning(
+                "healthy edges: %s", ", ".join(sorted(self.healthy_regions)) or "none"
+            )
 
 
-class Answers(asyncio.DatagramProtocol):
+class UdpDnsProtocol(asyncio.DatagramProtocol):
     """The DNS-over-UDP protocol, which sends one response per query."""
 
-    def __init__(self, settings: ZoneSettings, health: Health) -> None:
+    def __init__(self, settings: ZoneSettings, health: EdgeHealthChecker) -> None:
         self._settings = settings
         self._health = health
         self._transport: asyncio.DatagramTransport | None = None
@@ -449,37 +474,39 @@ class Answers(asyncio.DatagramProtocol):
         self._transport = cast("asyncio.DatagramTransport", transport)
 
     def datagram_received(self, data: bytes, address: tuple[str, int]) -> None:
-        reply = reply_to(self._settings, data, address[0], self._health.regions)
+        reply = build_response(
+            self._settings, data, address[0], self._health.healthy_regions
+        )
         if reply is not None and self._transport is not None:
             self._transport.sendto(reply, address)
 
 
-class Conversations:
+class TcpDnsServer:
     """Serves DNS over TCP (RFC 7766), which resolvers use as a fallback for UDP.
 
     One connection can carry any number of length-prefixed queries.
     """
 
-    def __init__(self, settings: ZoneSettings, health: Health) -> None:
+    def __init__(self, settings: ZoneSettings, health: EdgeHealthChecker) -> None:
         self._settings = settings
         self._health = health
-        self._count = 0
+        self._connection_count = 0
 
     async def serve(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         """Answer the DNS queries on one TCP connection. Close the connection when the
-        client sends an invalid query or is idle for `IDLE_S` seconds.
+        client sends an invalid query or is idle for `IDLE_TIMEOUT_S` seconds.
         """
-        self._count += 1
+        self._connection_count += 1
         address = writer.get_extra_info("peername")[0]
         try:
-            while self._count <= MAX_CONNECTIONS:
-                async with asyncio.timeout(IDLE_S):
+            while self._connection_count <= MAX_CONNECTIONS:
+                async with asyncio.timeout(IDLE_TIMEOUT_S):
                     length = int.from_bytes(await reader.readexactly(2))
                     data = await reader.readexactly(length)
-                    healthy = self._health.regions
-                    reply = reply_to(self._settings, data, address, healthy)
+                    healthy = self._health.healthy_regions
+                    reply = build_response(self._settings, data, address, healthy)
                     if reply is None:
                         break
                     writer.write(len(reply).to_bytes(2) + reply)
@@ -487,7 +514,7 @@ class Conversations:
         except (TimeoutError, OSError, asyncio.IncompleteReadError):
             pass  # The client disconnected or was idle for too long.
         finally:
-            self._count -= 1
+            self._connection_count -= 1
             writer.close()
 
 
@@ -497,13 +524,15 @@ async def serve(settings: ZoneSettings) -> None:
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
-    health = Health(settings)
-    place = (settings.host, settings.port)
+    health = EdgeHealthChecker(settings)
+    listen_address = (settings.host, settings.port)
     transport, _ = await loop.create_datagram_endpoint(
-        lambda: Answers(settings, health), local_addr=place
+        lambda: UdpDnsProtocol(settings, health), local_addr=listen_address
     )
-    listener = await asyncio.start_server(Conversations(settings, health).serve, *place)
-    watching = asyncio.ensure_future(health.watch())
+    listener = await asyncio.start_server(
+        TcpDnsServer(settings, health).serve, *listen_address
+    )
+    watching = asyncio.ensure_future(health.check_periodically())
     await stop.wait()
     watching.cancel()
     transport.close()
@@ -513,8 +542,8 @@ async def serve(settings: ZoneSettings) -> None:
 def main(path: Path) -> int:
     """Run the name server and return its exit code, which is 2 for invalid settings."""
     try:
-        settings = settings_from(read_json(path))
-    except Unreadable as error:
+        settings = parse_zone_settings(read_json(path))
+    except UnreadableInputError as error:
         print(f"dns: {error}", file=sys.stderr)
         return UsageError.exit_code
     except UsageError as error:
@@ -523,8 +552,11 @@ def main(path: Path) -> int:
     try:
         asyncio.run(serve(settings))
     except OSError as error:
-        place = f"{settings.host}:{settings.port}"
-        print(f"dns: cannot listen on {place}: {why_taken(error)}", file=sys.stderr)
+        listen_address = f"{settings.host}:{settings.port}"
+        print(
+            f"dns: cannot listen on {listen_address}: {describe_bind_error(error)}",
+            file=sys.stderr,
+        )
         return StorageError.exit_code
     return 0
 

@@ -1,8 +1,8 @@
 """Parses PostgreSQL connection URLs the way libpq (and therefore psql) does.
 
     admin = Dsn.parse("postgresql://postgres@db.example/postgres?connect_timeout=5")
-    shop = admin.replacing(user="shop", password="secret", dbname="shop")
-    await asyncpg.connect(**shop.driver_arguments())
+    shop = admin.with_options(user="shop", password="secret", dbname="shop")
+    await asyncpg.connect(**shop.asyncpg_arguments())
 
 asyncpg's own parser differs from libpq's. It sends libpq's client options to the server
 as settings, and it prefers the URL's path and authority to its query parameters.
@@ -26,13 +26,13 @@ from urllib.parse import quote, unquote, urlencode
 
 DEFAULT_PORT = 5432
 
-_URL = re.compile(
+_URL_PATTERN = re.compile(
     r"postgres(?:ql)?://(?:(?P<user>[^@/:]*)(?::(?P<password>[^@/]*))?@)?"
     r"(?P<servers>[^/?]*)(?:/(?P<dbname>[^?]*))?(?:\?(?P<query>.*))?"
 )
-_SERVER = re.compile(r"(?:\[([^\]]+)\]|([^:@\[]*))(?::(.*))?")
-_ESCAPES = "/ and @ in a password are written %2F and %40"
-_ADDRESS_AND_LOGIN = {"host", "hostaddr", "port", "user", "password", "dbname"}
+_HOST_PORT_PATTERN = re.compile(r"(?:\[([^\]]+)\]|([^:@\[]*))(?::(.*))?")
+_ESCAPING_HINT = "/ and @ in a password are written %2F and %40"
+_ADDRESS_AND_LOGIN_OPTIONS = {"host", "hostaddr", "port", "user", "password", "dbname"}
 # asyncpg interprets these URL options the same way as libpq.
 _DRIVER_OPTIONS = {
     *("passfile", "sslmode", "sslcert", "sslkey", "sslrootcert", "sslcrl"),
@@ -42,7 +42,7 @@ _DRIVER_OPTIONS = {
 # Users may put these libpq options in a database URL, but the options are removed
 # before the URL is passed to asyncpg. The shop configures some of them separately, and
 # asyncpg does not use the others.
-_TUNING = {
+_TUNING_OPTIONS = {
     *("connect_timeout", "client_encoding", "fallback_application_name", "keepalives"),
     *("keepalives_idle", "keepalives_interval", "keepalives_count", "tcp_user_timeout"),
     *("sslcompression", "sslsni", "sslkeylogfile", "gssdelegation"),
@@ -50,7 +50,7 @@ _TUNING = {
 }
 # asyncpg does not support these libpq options. For each option, this dict lists the
 # values that are safe to ignore. Any other value is an error.
-_UNSUPPORTED: Mapping[str, tuple[str, ...]] = {
+_UNSUPPORTED_OPTIONS: Mapping[str, tuple[str, ...]] = {
     "channel_binding": ("disable", "prefer"),
     "gssencmode": ("disable", "prefer"),
     "sslcertmode": ("disable", "allow"),
@@ -61,7 +61,7 @@ _UNSUPPORTED: Mapping[str, tuple[str, ...]] = {
 }
 # Environment variables that supply defaults for connection options. PGPASSWORD,
 # PGSSLMODE and the rest are not listed, because asyncpg reads those itself.
-_VARIABLES = {
+_ENV_VAR_BY_OPTION = {
     "host": "PGHOST",
     "hostaddr": "PGHOSTADDR",
     "port": "PGPORT",
@@ -92,38 +92,40 @@ class Dsn:
 
         If the URL has a `service` option, defaults are read from libpq's service file.
         """
-        parts = _URL.fullmatch(url.strip())
+        parts = _URL_PATTERN.fullmatch(url.strip())
         if parts is None:
             raise InvalidDsn("it does not begin with postgresql://")
         if "@" in (parts["dbname"] or ""):
-            raise InvalidDsn(_ESCAPES)
-        options = _servers_in(parts["servers"])
+            raise InvalidDsn(_ESCAPING_HINT)
+        options = _parse_authority(parts["servers"])
         for name in ("user", "password", "dbname"):
             options[name] = unquote(parts[name] or "")
-        options |= _options_in(parts["query"] or "")
+        options |= _parse_query_options(parts["query"] or "")
         options = {name: value for name, value in options.items() if value}
         service = options.pop("service", None)
-        found = cls({**_service(service), **options} if service else options)
-        found._validate()
-        return found
+        dsn = cls({**_read_service_options(service), **options} if service else options)
+        dsn._validate()
+        return dsn
 
-    def with_environment(self) -> "Dsn":
+    def with_env_defaults(self) -> "Dsn":
         """Return a copy with defaults from PGSERVICE, PGHOST, PGHOSTADDR, PGPORT,
         PGOPTIONS and PGCONNECT_TIMEOUT. Raises InvalidDsn.
         """
         service = os.environ.get("PGSERVICE")
         defaults = {
             name: value
-            for name, variable in _VARIABLES.items()
+            for name, variable in _ENV_VAR_BY_OPTION.items()
             if (value := os.environ.get(variable))
         }
-        found = Dsn(
-            defaults | (_service(service) if service else {}) | {**self.options}
+        merged = Dsn(
+            defaults
+            | (_read_service_options(service) if service else {})
+            | {**self.options}
         )
-        found._validate()
-        return found
+        merged._validate()
+        return merged
 
-    def replacing(self, **changes: str) -> "Dsn":
+    def with_options(self, **changes: str) -> "Dsn":
         """Return a copy with changed options. An empty value removes an option."""
         merged = {**self.options, **changes}
         return Dsn({name: value for name, value in merged.items() if value})
@@ -133,13 +135,14 @@ class Dsn:
         """The (host, port) pairs. A host may be a socket directory, or "" for the
         default socket.
         """
-        return self._servers(self.options.get("hostaddr") or self._option("host"))
+        return self._parse_servers(self.options.get("hostaddr") or self._option("host"))
 
     @property
     def address(self) -> str:
         """The hosts and ports as text that is safe to show, with no password."""
         return ",".join(
-            f"{_bracketed(host) or 'localhost'}:{port}" for host, port in self.servers
+            f"{_bracket_ipv6(host) or 'localhost'}:{port}"
+            for host, port in self.servers
         )
 
     @property
@@ -152,22 +155,27 @@ class Dsn:
         servers = ""
         if "host" in rest:
             servers = ",".join(
-                f"{_bracketed(quote(host, safe=':'))}:{port}"
-                for host, port in self._servers(self._option("host"))
+                f"{_bracket_ipv6(quote(host, safe=':'))}:{port}"
+                for host, port in self._parse_servers(self._option("host"))
             )
             rest = {name: rest[name] for name in rest if name not in ("host", "port")}
         path = f"{login}{'@' if login else ''}{servers}/{rest.pop('dbname', '')}"
         query = "&".join(f"{name}={value}" for name, value in rest.items())
         return f"postgresql://{path}{'?' if query else ''}{query}"
 
-    def driver_arguments(self) -> dict[str, Any]:
+    def asyncpg_arguments(self) -> dict[str, Any]:
         """Return the keyword arguments for `asyncpg.connect`."""
         options = self.options
         passed = {name: options[name] for name in _DRIVER_OPTIONS & options.keys()}
         if passed.get("sslrootcert") == "system":
             passed["sslrootcert"] = ssl.get_default_verify_paths().cafile or "system"
             passed.setdefault("sslmode", "verify-full")
-        known = {*_ADDRESS_AND_LOGIN, *_DRIVER_OPTIONS, *_TUNING, *_UNSUPPORTED}
+        known_options = {
+            *_ADDRESS_AND_LOGIN_OPTIONS,
+            *_DRIVER_OPTIONS,
+            *_TUNING_OPTIONS,
+            *_UNSUPPORTED_OPTIONS,
+        }
         hosts, ports = zip(*self.servers, strict=True)
         arguments = {
             "dsn": f"postgresql://?{urlencode(passed)}",
@@ -176,7 +184,9 @@ class Dsn:
             "user": options.get("user"),
             "password": options.get("password"),
             "database": options.get("dbname"),
-            "server_settings": {n: v for n, v in options.items() if n not in known},
+            "server_settings": {
+                n: v for n, v in options.items() if n not in known_options
+            },
         }
         if (timeout_s := int(options.get("connect_timeout", "0"))) > 0:
             return {**arguments, "timeout": timeout_s}
@@ -185,7 +195,7 @@ class Dsn:
     def _option(self, name: str) -> str:
         return self.options.get(name, "")
 
-    def _servers(self, host_list: str) -> list[tuple[str, int]]:
+    def _parse_servers(self, host_list: str) -> list[tuple[str, int]]:
         hosts = host_list.split(",")
         ports = [int(port or DEFAULT_PORT) for port in self._option("port").split(",")]
         if len(ports) == 1:
@@ -195,12 +205,14 @@ class Dsn:
     def _validate(self) -> None:
         ports = self._option("port").split(",")
         if not all(_is_port(port) for port in ports if port):
-            raise InvalidDsn(f"a port is not a number from 1 to 65535; {_ESCAPES}")
+            raise InvalidDsn(
+                f"a port is not a number from 1 to 65535; {_ESCAPING_HINT}"
+            )
         if len(ports) not in (1, len(self.servers)):
             raise InvalidDsn("the numbers of hosts and ports differ")
         if not re.fullmatch(r"(-?[0-9]{1,9})?", self._option("connect_timeout")):
             raise InvalidDsn("connect_timeout is not a whole number of seconds")
-        for name, harmless in _UNSUPPORTED.items():
+        for name, harmless in _UNSUPPORTED_OPTIONS.items():
             if name in self.options and self.options[name] not in harmless:
                 raise InvalidDsn(
                     f"the shop's driver, asyncpg, does not support {name}; remove it "
@@ -214,7 +226,7 @@ class Dsn:
 
 
 @dataclass(frozen=True)
-class ShopNames:
+class DatabaseNames:
     """The shop's database name, and the PostgreSQL role names derived from it."""
 
     database: str = "shop"
@@ -231,53 +243,55 @@ class ShopNames:
             )
 
     @property
-    def web(self) -> str:
+    def web_role(self) -> str:
         """The PostgreSQL role that the app servers use to read and write rows."""
         return self.database
 
     @property
-    def auditor(self) -> str:
+    def auditor_role(self) -> str:
         """The read-only role for audits."""
         return "auditor" if self.database == "shop" else f"{self.database}_auditor"
 
     @property
     def roles(self) -> tuple[str, str]:
-        return self.web, self.auditor
+        return self.web_role, self.auditor_role
 
-    def login(self, server: Dsn, role: str, password: str) -> Dsn:
+    def login_dsn(self, server: Dsn, role: str, password: str) -> Dsn:
         """Return the DSN that logs `role` in to the shop's database on `server`."""
-        return server.replacing(user=role, password=password, dbname=self.database)
+        return server.with_options(user=role, password=password, dbname=self.database)
 
 
-DEFAULT_NAMES = ShopNames()
+DEFAULT_DATABASE_NAMES = DatabaseNames()
 
 
 def _is_port(text: str) -> bool:
     return bool(re.fullmatch(r"[0-9]{1,5}", text)) and 1 <= int(text) <= 65_535
 
 
-def _bracketed(host: str) -> str:
+def _bracket_ipv6(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
 
-def _servers_in(authority: str) -> dict[str, str]:
+def _parse_authority(authority: str) -> dict[str, str]:
     hosts, ports = [], []
     for entry in authority.split(","):
-        server = _SERVER.fullmatch(entry)
+        server = _HOST_PORT_PATTERN.fullmatch(entry)
         if server is None:
-            raise InvalidDsn(f"a host is malformed; {_ESCAPES}")
+            raise InvalidDsn(f"a host is malformed; {_ESCAPING_HINT}")
         hosts.append(unquote(server[1] or server[2]))
         ports.append(unquote(server[3] or ""))
     return {"host": ",".join(hosts), "port": ",".join(ports) if any(ports) else ""}
 
 
-def _options_in(query: str) -> dict[str, str]:
+def _parse_query_options(query: str) -> dict[str, str]:
     """Parse a URL's query string. As in libpq, "+" is not decoded as a space."""
     options = {}
     for pair in filter(None, query.split("&")):
         name, separator, value = map(unquote, pair.partition("="))
         if not separator:
-            raise InvalidDsn(f"an option is not written as NAME=VALUE; {_ESCAPES}")
+            raise InvalidDsn(
+                f"an option is not written as NAME=VALUE; {_ESCAPING_HINT}"
+            )
         if (name, value) in (("ssl", "true"), ("requiressl", "1")):
             options["sslmode"] = "require"
         elif name != "requiressl":
@@ -285,7 +299,7 @@ def _options_in(query: str) -> dict[str, str]:
     return options
 
 
-def _service(name: str) -> dict[str, str]:
+def _read_service_options(name: str) -> dict[str, str]:
     """Return the connection options of a named libpq service. The user's service file
     (~/.pg_service.conf) is searched first, and then the system-wide file.
     """

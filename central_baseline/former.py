@@ -9,13 +9,13 @@ _BY_REFERENCE = "SELECT * FROM orders WHERE account_id = $1 AND reference = $2"
 async def by_reference(database: Any, account_id: int, reference: bytes) -> list[Any]:
     """Return a list with the buyer's order that has the idempotency key `reference`.
 
-    The list is empty if there is no such order. Unlike `db.orders.settled`, this
-    function does not wait for a purchase that is still in progress.
+    The list is empty if there is no such order. Unlike `db.orders.read_settled_orders`,
+    this function does not wait for a purchase that is still in progress.
     """
-    from chandlery.central_baseline.db.orders import stored_order
+    from chandlery.central_baseline.db.orders import order_from_row
 
     rows = await database.read(_BY_REFERENCE, account_id, reference)
-    return [stored_order(row) for row in rows]
+    return [order_from_row(row) for row in rows]
 
 
 CACHE_CONTROL = "public, max-age=60, stale-while-revalidate=600, stale-if-error=86400"
@@ -23,9 +23,9 @@ CACHE_CONTROL = "public, max-age=60, stale-while-revalidate=600, stale-if-error=
 
 def load_pages() -> Any:
     """Return the storefront's files, keyed by their path relative to its directory."""
-    from chandlery.common.pages import published_page
+    from chandlery.common.pages import load_static_files
 
-    return published_page("shop")
+    return load_static_files("shop")
 
 
 TIMEOUT_S = 1.0

@@ -33,60 +33,67 @@ from typing import Any
 
 import aiohttp
 
-from chandlery.central_baseline.config import Layout, read_document, read_if_there
-from chandlery.central_baseline.db.database import ELECTION_S, LAST_RESORT_S
+from chandlery.central_baseline.config import (
+    DirectoryLayout,
+    read_json_if_exists,
+    read_json_object,
+)
+from chandlery.central_baseline.db.database import (
+    ELECTION_TIMEOUT_S,
+    MAX_FALLBACK_AGE_S,
+)
 from chandlery.central_baseline.errors import CentralError, RefusedError, UsageError
 from chandlery.central_baseline.servers.binaries import (
     POSTGRES,
     data_folders,
-    find_beside,
+    find_companion_tool,
 )
 from chandlery.central_baseline.servers.patroni import (
-    COPIES,
-    LEASE_S,
-    LOOK_TIMEOUT_S,
-    OPERATOR,
-    Copies,
-    Member,
-    copies_of,
-    members_seen_by,
+    LEADER_LEASE_S,
+    REST_API_USER,
+    STATUS_TIMEOUT_S,
+    SYNC_STANDBY_ROLES,
+    ClusterMember,
+    ReplicationStatus,
+    fetch_replication_status,
+    fetch_running_members,
 )
 from chandlery.central_baseline.servers.postgres import SUPERUSER
-from chandlery.common.documents import Unreadable, did_you_mean
-from chandlery.common.processes.control import ask, call_control
+from chandlery.common.documents import UnreadableInputError, did_you_mean
+from chandlery.common.processes.control import call_control, request_once
 
 
-def rung_status(folder: Path) -> dict[str, Any]:
+def deployment_status(folder: Path) -> dict[str, Any]:
     """Return the status of the shop deployment in `folder`, as a dict.
 
     The keys are "up", "urls", "components" (the state of each server) and "meaning"
     (sentences that explain any outages). If there is a database cluster with a primary,
     "primary" holds the primary's name and "copies" lists its synchronous standbys.
     """
-    layout = Layout(folder)
+    layout = DirectoryLayout(folder)
     if not layout.is_locked():
         return {"up": False, "urls": [], "components": [], "meaning": []}
-    components = call_control(layout.control, "list")["components"]
+    components = call_control(layout.control_socket, "list")["components"]
     urls: list[str] = []
     agents: dict[str, str] = {}
-    known = read_if_there(layout.descriptor)
+    descriptor = read_json_if_exists(layout.descriptor)
     # The file descriptor.json, which lists the shop's URLs, does not exist until all
     # servers have started.
-    if known is not None:
-        urls = [endpoint["url"] for endpoint in known["endpoints"]]
-        agents = (read_if_there(layout.admin) or {}).get("agents", {})
-    found = {"up": True, "urls": urls, "components": components}
-    copies = asyncio.run(copies_of(agents)) if agents else None
+    if descriptor is not None:
+        urls = [endpoint["url"] for endpoint in descriptor["endpoints"]]
+        agents = (read_json_if_exists(layout.admin) or {}).get("agents", {})
+    status = {"up": True, "urls": urls, "components": components}
+    copies = asyncio.run(fetch_replication_status(agents)) if agents else None
     alive = {entry["name"] for entry in components if entry["state"] == "running"}
     # Patroni keeps listing a dead node until its lease expires.
     if copies is not None and copies.primary in alive:
         synchronous = [name for name in copies.synchronous if name in alive]
-        found |= {"primary": copies.primary, "copies": synchronous}
-    return {**found, "meaning": meaning(components, copies)}
+        status |= {"primary": copies.primary, "copies": synchronous}
+    return {**status, "meaning": describe_outage_impact(components, copies)}
 
 
 def status_lines(rung: str, found: dict[str, Any]) -> list[str]:
-    """Format the result of `rung_status` as lines of text."""
+    """Format the result of `deployment_status` as lines of text."""
     if not found["up"]:
         return [f"{rung} is not running"]
     lines = [f"{rung} at {', '.join(found['urls']) or 'no address yet'}"]
@@ -108,8 +115,8 @@ def status_lines(rung: str, found: dict[str, Any]) -> list[str]:
     return lines + [f"  {sentence}" for sentence in found["meaning"]]
 
 
-def meaning(
-    components: Sequence[Mapping[str, Any]], copies: Copies | None = None
+def describe_outage_impact(
+    components: Sequence[Mapping[str, Any]], copies: ReplicationStatus | None = None
 ) -> list[str]:
     """Describe the impact of the current outages, as sentences for the operator.
 
@@ -120,22 +127,26 @@ def meaning(
     for entry in components:
         runs = entry["state"] == "running"
         roles[str(entry["role"])][str(entry["name"])] = runs
-    found: list[str] = []
-    kept = " but the static files that edges have cached" if "edge" in roles else ""
+    sentences: list[str] = []
+    cache_note = (
+        " but the static files that edges have cached" if "edge" in roles else ""
+    )
     nodes = roles.get("database", {})
-    for role, (all_dead, some_dead) in _SENTENCES.items():
+    for role, (if_all_down, if_some_down) in _OUTAGE_MESSAGES.items():
         members = roles.get(role, {})
-        dead = [name for name, runs in members.items() if not runs]
-        if dead and not (role == "database" and len(nodes) > 1):
-            sentence = all_dead if len(dead) == len(members) else some_dead
-            found.append(sentence.format(dead=_listed(dead), kept=kept))
-    return found + (_cluster(nodes, copies) if len(nodes) > 1 else [])
+        down = [name for name, runs in members.items() if not runs]
+        if down and not (role == "database" and len(nodes) > 1):
+            sentence = if_all_down if len(down) == len(members) else if_some_down
+            sentences.append(sentence.format(dead=_join_names(down), kept=cache_note))
+    return sentences + (
+        _describe_cluster_health(nodes, copies) if len(nodes) > 1 else []
+    )
 
 
-Members = Mapping[str, bool]
+HealthByComponent = Mapping[str, bool]
 # Outage messages for each kind of server. The first message is shown when all servers
 # of that kind are down, and the second when only some are.
-_SENTENCES = {
+_OUTAGE_MESSAGES = {
     "server": ("nothing is served until {dead} is back", ""),
     "balancer": (
         "nothing{kept} is served until {dead} is back",
@@ -161,7 +172,9 @@ _SENTENCES = {
 }
 
 
-def _cluster(nodes: Members, copies: Copies | None) -> list[str]:
+def _describe_cluster_health(
+    nodes: HealthByComponent, copies: ReplicationStatus | None
+) -> list[str]:
     """Return sentences that explain whether the database cluster can accept orders.
 
     Accepting orders requires a primary and one synchronous standby. Electing a primary
@@ -174,13 +187,13 @@ def _cluster(nodes: Members, copies: Copies | None) -> list[str]:
             f"{len(alive)} of {len(nodes)} database nodes are running, but orders "
             f"need {needed}, so none is accepted until more are back. Nothing "
             "acknowledged is lost. After the primary stops, orders stay readable for "
-            f"{ELECTION_S:.0f} s and the catalogue for {LAST_RESORT_S / 60:.0f} "
-            "minutes"
+            f"{ELECTION_TIMEOUT_S:.0f} s and the catalogue for "
+            f"{MAX_FALLBACK_AGE_S / 60:.0f} minutes"
         ]
     if copies is None or copies.primary is None or not nodes.get(copies.primary):
         return [
             "no primary: a standby will take over, at the latest when the lease "
-            f"expires ({LEASE_S} s); until then no order is accepted, but reads "
+            f"expires ({LEADER_LEASE_S} s); until then no order is accepted, but reads "
             "continue"
         ]
     synchronous = [name for name in copies.synchronous if nodes.get(name)]
@@ -189,31 +202,32 @@ def _cluster(nodes: Members, copies: Copies | None) -> list[str]:
             f"{copies.primary} has no synchronous standby yet: orders wait until it "
             "has one"
         ]
-    found = []
+    lines = []
     if len(alive) == needed:
-        found.append(
-            f"everything is served by {_listed(alive)}; if one more database node "
+        lines.append(
+            f"everything is served by {_join_names(alive)}; if one more database node "
             "fails, orders stop until one is back"
         )
     behind = [n for n in alive if n != copies.primary and n not in copies.synchronous]
     if behind:
-        found.append(
-            f"{_listed(behind)} must catch up before serving as a synchronous standby"
+        lines.append(
+            f"{_join_names(behind)} must catch up before serving as a synchronous "
+            "standby"
         )
-    return found
+    return lines
 
 
-def _listed(names: Sequence[str]) -> str:
+def _join_names(names: Sequence[str]) -> str:
     *first, last = names
     return f"{', '.join(first)} and {last}" if first else last
 
 
 HEALTHY_TIMEOUT_S = 90.0
-ANSWER_TIMEOUT_S = 60.0
-POLL_S = 0.2
+RESPONSE_TIMEOUT_S = 60.0
+POLL_INTERVAL_S = 0.2
 # A rolling restart goes through the kinds of servers in this order, so that each server
 # restarts after the servers that it depends on.
-ROLLING = ("database", "cache", "web", "balancer", "edge", "dns")
+RESTART_ROLE_ORDER = ("database", "cache", "web", "balancer", "edge", "dns")
 
 
 def switchover(folder: Path, to: str | None = None) -> tuple[str, str]:
@@ -222,82 +236,93 @@ def switchover(folder: Path, to: str | None = None) -> tuple[str, str]:
 
     The parameter `to` names the standby. By default, any synchronous standby is used.
     """
-    return asyncio.run(_Operator(folder).switchover(to))
+    return asyncio.run(_MaintenanceClient(folder).switchover(to))
 
 
 def rolling_restart(folder: Path, only: list[str] | None = None) -> Iterator[str]:
     """Restart the servers one at a time, and yield each server's name once that server
     is ready again.
     """
-    operator = _Operator(folder)
-    for name in operator.order(only or []):
+    operator = _MaintenanceClient(folder)
+    for name in operator.restart_order(only or []):
         asyncio.run(operator.restart(name))
         yield name
 
 
-class _Operator:
+class _MaintenanceClient:
     def __init__(self, folder: Path) -> None:
-        self._layout = Layout(folder)
+        self._layout = DirectoryLayout(folder)
         if not self._layout.is_locked():
             raise CentralError(
                 f"nothing is running in {folder}: start it with 'chandlery central up'"
             )
-        known = read_if_there(self._layout.admin)
-        if known is None:
+        admin_config = read_json_if_exists(self._layout.admin)
+        if admin_config is None:
             raise CentralError(f"the topology in {folder} is still starting: try again")
-        self._agents: dict[str, str] = known.get("agents", {})
-        login = base64.b64encode(f"{OPERATOR}:{known['token']}".encode()).decode()
+        self._patroni_urls: dict[str, str] = admin_config.get("agents", {})
+        login = base64.b64encode(
+            f"{REST_API_USER}:{admin_config['token']}".encode()
+        ).decode()
         self._headers = {"Authorization": f"Basic {login}"}
 
-    def order(self, only: list[str]) -> list[str]:
+    def restart_order(self, only: list[str]) -> list[str]:
         """Return component names in restart order, standbys before the primary."""
-        listing = call_control(self._layout.control, "list")["components"]
+        listing = call_control(self._layout.control_socket, "list")["components"]
         roles = {entry["name"]: entry["role"] for entry in listing}
         unknown = [name for name in only if name not in roles]
         if unknown:
-            near = did_you_mean(unknown[0], roles)
-            raise UsageError(f"there is no component '{unknown[0]}'; {near}")
+            suggestion = did_you_mean(unknown[0], roles)
+            raise UsageError(f"there is no component '{unknown[0]}'; {suggestion}")
         if only:
             return list(dict.fromkeys(only))
         counts = Counter(roles.values())
-        found = [
+        ordered = [
             name
-            for role in ROLLING
+            for role in RESTART_ROLE_ORDER
             for name in roles
             # Servers without a redundant peer are skipped, except for the cache. The
             # shop keeps working while the cache restarts, although reads are slower.
             if roles[name] == role and (counts[role] > 1 or role == "cache")
         ]
-        if not found:
+        if not ordered:
             raise UsageError(
                 "this topology has no redundant component, so a restart is an "
                 "outage; name what to restart with --component"
             )
-        if self._agents:
-            leader = _leader(asyncio.run(self._until_healthy()))
-            found.remove(leader)
-            last = max(i for i, name in enumerate(found) if name in self._agents)
-            found.insert(last + 1, leader)
-        return found
+        if self._patroni_urls:
+            leader = _leader_name(asyncio.run(self._wait_until_healthy()))
+            ordered.remove(leader)
+            last = max(
+                i for i, name in enumerate(ordered) if name in self._patroni_urls
+            )
+            ordered.insert(last + 1, leader)
+        return ordered
 
     async def restart(self, name: str) -> None:
         """Restart one server. If that server is the primary database, first promote a
         standby in its place.
         """
-        if name in self._agents and len(self._agents) > 1:
-            members = await self._until_healthy()
-            if _leader(members) == name:
+        if name in self._patroni_urls and len(self._patroni_urls) > 1:
+            members = await self._wait_until_healthy()
+            if _leader_name(members) == name:
                 await self.switchover(None)
-        await ask(self._layout.control, "restart", ANSWER_TIMEOUT_S * 2, component=name)
-        if self._agents:
-            await self._until_healthy()
+        await request_once(
+            self._layout.control_socket,
+            "restart",
+            RESPONSE_TIMEOUT_S * 2,
+            component=name,
+        )
+        if self._patroni_urls:
+            await self._wait_until_healthy()
 
     async def switchover(self, to: str | None) -> tuple[str, str]:
-        if not self._agents:
+        if not self._patroni_urls:
             raise UsageError("this topology's database has no standby to switch to")
-        members = await self._until_healthy()
-        leader = _leader(members)
-        copies = [member["name"] for member in members if member["role"] in COPIES]
+        members = await self._wait_until_healthy()
+        leader = _leader_name(members)
+        copies = [
+            member["name"] for member in members if member["role"] in SYNC_STANDBY_ROLES
+        ]
         if to == leader:
             raise UsageError(
                 f"{to} is the primary already; {', '.join(copies)} can take over"
@@ -308,29 +333,29 @@ class _Operator:
         async with (
             aiohttp.ClientSession(headers=self._headers) as http,
             http.post(
-                f"{self._agents[leader]}/switchover",
+                f"{self._patroni_urls[leader]}/switchover",
                 json=body,
-                timeout=aiohttp.ClientTimeout(total=ANSWER_TIMEOUT_S),
+                timeout=aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_S),
             ) as reply,
         ):
-            said = (await reply.text()).strip()
+            reply_text = (await reply.text()).strip()
             if reply.status != 200:
-                raise RefusedError(f"{leader} refused the switchover: {said}")
-        members = await self._until_healthy()
-        return leader, _leader(members)
+                raise RefusedError(f"{leader} refused the switchover: {reply_text}")
+        members = await self._wait_until_healthy()
+        return leader, _leader_name(members)
 
-    async def _until_healthy(self) -> list[Member]:
+    async def _wait_until_healthy(self) -> list[ClusterMember]:
         """Wait until the cluster has a leader and all other members are synchronous
         standbys, and return the members.
         """
         deadline = time.monotonic() + HEALTHY_TIMEOUT_S
-        timeout = aiohttp.ClientTimeout(total=LOOK_TIMEOUT_S)
+        timeout = aiohttp.ClientTimeout(total=STATUS_TIMEOUT_S)
         async with aiohttp.ClientSession(timeout=timeout) as http:
             while True:
-                members = await self._members(http)
+                members = await self._cluster_members(http)
                 roles = Counter(member["role"] for member in members)
-                copies = sum(roles[role] for role in COPIES)
-                if roles["leader"] == 1 and copies == len(self._agents) - 1:
+                copies = sum(roles[role] for role in SYNC_STANDBY_ROLES)
+                if roles["leader"] == 1 and copies == len(self._patroni_urls) - 1:
                     return members
                 if time.monotonic() > deadline:
                     seen = ", ".join(f"{m['name']} {m['role']}" for m in members)
@@ -338,80 +363,84 @@ class _Operator:
                         f"the cluster is not healthy ({seen or 'no node responds'}): "
                         f"see 'chandlery central status' and {self._layout.logs}"
                     )
-                await asyncio.sleep(POLL_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _members(self, http: aiohttp.ClientSession) -> list[Member]:
-        for agent in self._agents.values():
+    async def _cluster_members(
+        self, http: aiohttp.ClientSession
+    ) -> list[ClusterMember]:
+        for agent in self._patroni_urls.values():
             try:
-                return await members_seen_by(http, agent)
-            except (aiohttp.ClientError, TimeoutError, Unreadable):
+                return await fetch_running_members(http, agent)
+            except (aiohttp.ClientError, TimeoutError, UnreadableInputError):
                 continue
         return []
 
 
-def _leader(members: list[Member]) -> str:
+def _leader_name(members: list[ClusterMember]) -> str:
     return next(str(m["name"]) for m in members if m["role"] == "leader")
 
 
-SHOP_TIMEOUT_S = 30.0
+ADMIN_API_TIMEOUT_S = 30.0
 
 
-def code_for(folder: Path, name: str) -> dict[str, Any]:
+def request_reset_code(folder: Path, name: str) -> dict[str, Any]:
     """Request a password reset code for the account `name`.
 
     The result has the keys "name", "code" and "expires_at_s".
     """
     try:
-        return _ask_shop(folder, "/admin/codes", {"name": name})
-    except _NoAccount:
+        return _post_to_admin_api(folder, "/admin/codes", {"name": name})
+    except _UnknownAccountError:
         raise UsageError("there is no open account of this name") from None
 
 
-def owners_link(folder: Path, url: str) -> str:
+def owner_login_url(folder: Path, url: str) -> str:
     """Return a storefront URL that signs in as the owner.
 
     The session token is in the URL's fragment, which browsers do not send to servers.
     """
-    wanted = {"prefix": "owner-", "count": 1, "roles": ["owner", "moulder", "courier"]}
-    (owner,) = _ask_shop(folder, "/admin/provision", wanted)["accounts"]
+    payload = {"prefix": "owner-", "count": 1, "roles": ["owner", "moulder", "courier"]}
+    (owner,) = _post_to_admin_api(folder, "/admin/provision", payload)["accounts"]
     return f"{url.rstrip('/')}/#token={owner['token']}"
 
 
-class _NoAccount(Exception):
+class _UnknownAccountError(Exception):
     """The shop has no account with the given name."""
 
 
-def _ask_shop(folder: Path, path: str, body: Mapping[str, Any]) -> dict[str, Any]:
+def _post_to_admin_api(
+    folder: Path, path: str, body: Mapping[str, Any]
+) -> dict[str, Any]:
     """Send a POST request to the shop's admin API, and return the JSON response."""
-    layout = Layout(folder)
-    known = read_if_there(layout.admin) if layout.is_locked() else None
-    if known is None:
+    layout = DirectoryLayout(folder)
+    admin_config = read_json_if_exists(layout.admin) if layout.is_locked() else None
+    if admin_config is None:
         raise CentralError(
             f"nothing is running in {folder}: start it with 'chandlery central up'"
         )
     layout.check_is_shop()
     request = urllib.request.Request(
-        f"{known['urls'][0]}{path}",
+        f"{admin_config['urls'][0]}{path}",
         json.dumps(body).encode(),
         {
             "Content-Type": "application/json",
-            "Authorization": f"Bearer {known['token']}",
+            "Authorization": f"Bearer {admin_config['token']}",
         },
     )
     try:
-        with urllib.request.urlopen(request, timeout=SHOP_TIMEOUT_S) as reply:
-            found: dict[str, Any] = json.load(reply)
+        with urllib.request.urlopen(request, timeout=ADMIN_API_TIMEOUT_S) as reply:
+            reply_body: dict[str, Any] = json.load(reply)
     except urllib.error.HTTPError as error:
         refused = json.load(error)["error"]
         if refused["reason"] == "invalid_account":
-            raise _NoAccount from None
+            raise _UnknownAccountError from None
         raise CentralError(f"the shop refused: {refused['message']}") from None
     except OSError as error:
         raise CentralError(f"the shop does not answer: {error}") from None
-    return found
+    return reply_body
 
 
-def sentence(code: dict[str, Any]) -> str:
+def format_reset_instructions(code: dict[str, Any]) -> str:
     """Format a password reset code with instructions for its use."""
     until = time.strftime("%A, %H:%M", time.localtime(code["expires_at_s"]))
     return (
@@ -425,16 +454,19 @@ def sentence(code: dict[str, Any]) -> str:
 DUMP_RETRY_S = 40.0
 # This table is left out when copying a shop's data, because the target database has its
 # own record of applied migrations.
-VERSIONS = "schema_versions"
-HAS_ORDERS = "it has orders of its own"
-MAKE_ROOM = f"""DO $$ BEGIN
-    IF EXISTS (SELECT FROM orders) THEN RAISE EXCEPTION '{HAS_ORDERS}'; END IF;
+SCHEMA_VERSIONS_TABLE = "schema_versions"
+TARGET_HAS_ORDERS_MESSAGE = "it has orders of its own"
+CLEAR_TARGET_SQL = f"""DO $$ BEGIN
+    IF EXISTS (SELECT FROM orders) THEN
+        RAISE EXCEPTION '{TARGET_HAS_ORDERS_MESSAGE}';
+    END IF;
     EXECUTE (SELECT 'TRUNCATE ' || string_agg(quote_ident(tablename), ', ')
-        FROM pg_tables WHERE schemaname = 'public' AND tablename <> '{VERSIONS}');
+        FROM pg_tables WHERE schemaname = 'public'
+        AND tablename <> '{SCHEMA_VERSIONS_TABLE}');
 END $$"""
-COUNT = "SELECT count(*) FROM public.orders"
-QUIETLY = ("--no-psqlrc", "--quiet", "--tuples-only", "--no-align")
-AT_ONCE = ("--single-transaction", "--set=ON_ERROR_STOP=1")
+COUNT_ORDERS_SQL = "SELECT count(*) FROM public.orders"
+PSQL_QUIET_OPTIONS = ("--no-psqlrc", "--quiet", "--tuples-only", "--no-align")
+PSQL_ATOMIC_OPTIONS = ("--single-transaction", "--set=ON_ERROR_STOP=1")
 
 
 def copy_orders(source: Path, target: Path) -> int:
@@ -444,29 +476,39 @@ def copy_orders(source: Path, target: Path) -> int:
     Raises RefusedError if the target already has orders, and CentralError if the dump
     or the restore fails.
     """
-    for rung in (source, target):
-        _check(Layout(rung))
+    for folder in (source, target):
+        _check_copyable(DirectoryLayout(folder))
     # Write the database dump to a temporary file, because it may not fit in memory.
     with tempfile.TemporaryDirectory() as scratch:
-        book = Path(scratch) / "book.sql"
-        _dump(Layout(source), book)
-        steps = (f"--command={MAKE_ROOM}", f"--file={book}", f"--command={COUNT}")
-        done = run_tool(Layout(target), "psql", *QUIETLY, *AT_ONCE, *steps)
-    if HAS_ORDERS in done.stderr:
-        raise RefusedError(f"{target} was left as it is: {HAS_ORDERS}")
+        dump_file = Path(scratch) / "book.sql"
+        _dump_shop_data(DirectoryLayout(source), dump_file)
+        steps = (
+            f"--command={CLEAR_TARGET_SQL}",
+            f"--file={dump_file}",
+            f"--command={COUNT_ORDERS_SQL}",
+        )
+        done = run_postgres_tool(
+            DirectoryLayout(target),
+            "psql",
+            *PSQL_QUIET_OPTIONS,
+            *PSQL_ATOMIC_OPTIONS,
+            *steps,
+        )
+    if TARGET_HAS_ORDERS_MESSAGE in done.stderr:
+        raise RefusedError(f"{target} was left as it is: {TARGET_HAS_ORDERS_MESSAGE}")
     if done.returncode:
         raise CentralError(f"{target} was left as it is: {done.stderr.strip()}")
     return int(done.stdout.split()[-1])
 
 
-def _check(layout: Layout) -> None:
+def _check_copyable(layout: DirectoryLayout) -> None:
     if not layout.is_locked() or not layout.admin.exists():
         raise CentralError(
             f"nothing is running in {layout.folder}: start it with 'chandlery central "
             "up'"
         )
     layout.check_is_shop()
-    if (read_if_there(layout.settings) or {}).get("database_dsn"):
+    if (read_json_if_exists(layout.settings) or {}).get("database_dsn"):
         raise UsageError(
             f"the topology in {layout.folder} uses an existing PostgreSQL server, so "
             "nothing has to be copied: stop it, and start the other one with the "
@@ -474,30 +516,36 @@ def _check(layout: Layout) -> None:
         )
 
 
-def _dump(layout: Layout, book: Path) -> None:
-    """Dump the shop's data as SQL to the file at the path `book`. Retry while the
+def _dump_shop_data(layout: DirectoryLayout, dump_file: Path) -> None:
+    """Dump the shop's data as SQL to the file at the path `dump_file`. Retry while the
     database has no primary.
     """
     deadline = time.monotonic() + DUMP_RETRY_S
     # Make the dump disable triggers while it is loaded, because the source database has
     # already validated these rows.
-    rows = ("--data-only", "--disable-triggers", f"--exclude-table={VERSIONS}")
-    while (done := run_tool(layout, "pg_dump", *rows, f"--file={book}")).returncode:
+    rows = (
+        "--data-only",
+        "--disable-triggers",
+        f"--exclude-table={SCHEMA_VERSIONS_TABLE}",
+    )
+    while (
+        done := run_postgres_tool(layout, "pg_dump", *rows, f"--file={dump_file}")
+    ).returncode:
         if time.monotonic() > deadline:
             raise CentralError(f"cannot dump {layout.folder}: {done.stderr.strip()}")
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
-def run_tool(
-    layout: Layout, tool: str, *words: str
+def run_postgres_tool(
+    layout: DirectoryLayout, tool: str, *words: str
 ) -> "subprocess.CompletedProcess[str]":
     """Run a PostgreSQL client tool as the superuser of a running topology."""
-    place = str(read_document(layout.admin)["dsn"]).rpartition("@")[2]
+    db_address = str(read_json_object(layout.admin)["dsn"]).rpartition("@")[2]
     return subprocess.run(
         [
-            find_beside(POSTGRES, tool, data_folders(layout.folder)),
+            find_companion_tool(POSTGRES, tool, data_folders(layout.folder)),
             *words,
-            f"--dbname=postgresql://{SUPERUSER}@{place}",
+            f"--dbname=postgresql://{SUPERUSER}@{db_address}",
         ],
         env={**os.environ, "PGPASSWORD": layout.secrets().superuser},
         stdin=subprocess.DEVNULL,

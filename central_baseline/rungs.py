@@ -19,7 +19,7 @@ SERVICE_CONNECTIONS = 100
 
 
 @dataclass(frozen=True)
-class ServerSize:
+class WebServerSize:
     """The number of worker processes and database connections of a web server."""
 
     workers: int = 1  # This is the number of worker processes.
@@ -29,7 +29,7 @@ class ServerSize:
     # Size of each worker's connection pool for reads from the primary database.
     reading_connections: int = 8
 
-    def within(self, cores: float) -> "ServerSize":
+    def scaled_to_cores(self, cores: float) -> "WebServerSize":
         """Return this size with smaller pools if `cores` is a fraction. A small server
         cannot keep more connections busy, and opening them would overload it.
         """
@@ -51,7 +51,7 @@ class DatabaseSize:
 
 
 @dataclass(frozen=True)
-class Rung:
+class Topology:
     """A deployment topology: which servers it has, and how many of each.
 
     `lesson` is a sentence that describes what the topology demonstrates.
@@ -59,7 +59,7 @@ class Rung:
 
     name: str
     lesson: str
-    web: ServerSize
+    web: WebServerSize
     database: DatabaseSize
     # True if the web server and the database are each pinned to one core.
     pinned: bool = False
@@ -115,36 +115,36 @@ class Rung:
         regions, number = self.web_regions, int(app.removeprefix("app"))
         return regions[(number - 1) % len(regions)] if regions else None
 
-    def with_cores(self, cores: int) -> "Rung":
+    def with_cores(self, cores: int) -> "Topology":
         """Return this topology for a machine with `cores` cores, which all its web
         servers share. A topology that is pinned to single cores is not affected.
         """
         if self.pinned:
             return self
-        return self.with_allowance(max(2, cores) / self.servers)
+        return self.with_cpu_quota(max(2, cores) / self.servers)
 
-    def with_allowance(self, cores: float) -> "Rung":
+    def with_cpu_quota(self, cores: float) -> "Topology":
         """Return this topology for web servers that may each use `cores` cores, which
         can be a fraction. A worker is one event loop, so it can use one core.
         """
         web = replace(self.web, workers=math.ceil(cores))
         # One spare server's connections allow for scaling out by command.
         workers = web.workers * (self.servers + self.balanced)
-        least = self.database.max_connections if self.balanced else 0
-        connections = max(least, _for_workers(workers))
+        min_connections = self.database.max_connections if self.balanced else 0
+        connections = max(min_connections, _max_connections_for_workers(workers))
         database = replace(self.database, max_connections=connections)
         return replace(self, web=web, database=database, pinned=False)
 
-    def for_service(self, copies: int) -> "Rung":
+    def for_service(self, copies: int) -> "Topology":
         """Return this topology for up to `copies` copies of a user's service, whose
         connection pools have unknown sizes.
         """
-        wanted = _for_workers(0) + copies * SERVICE_CONNECTIONS
-        connections = max(wanted, self.database.max_connections)
+        min_connections = _max_connections_for_workers(0) + copies * SERVICE_CONNECTIONS
+        connections = max(min_connections, self.database.max_connections)
         database = replace(self.database, max_connections=connections)
         return replace(self, database=database, runs_service=True)
 
-    def with_balancers(self, count: int | None) -> "Rung":
+    def with_balancers(self, count: int | None) -> "Topology":
         """Return a copy with `count` load balancers, or this topology if `count` is
         None. Raises UsageError for an unsupported count.
         """
@@ -159,23 +159,23 @@ class Rung:
         return replace(self, balancers=count)
 
 
-def _all_cores() -> int:
+def _available_core_count() -> int:
     return max(2, len(os.sched_getaffinity(0)))
 
 
-def _for_workers(count: int) -> int:
+def _max_connections_for_workers(count: int) -> int:
     """Return PostgreSQL's `max_connections` setting for `count` web worker processes,
     including spare connections for administration.
     """
-    size = ServerSize()
+    size = WebServerSize()
     return 25 + count * (size.connections + size.reading_connections)
 
 
-HORIZONTAL = Rung(
+HORIZONTAL = Topology(
     "horizontal",
     "several app servers behind a load balancer; the balancer and the database are "
     "still single points of failure",
-    ServerSize(),
+    WebServerSize(),
     DatabaseSize(max_connections=250),
     servers=2,
     balanced=True,
@@ -218,31 +218,33 @@ CDN = replace(
 RUNGS = {
     rung.name: rung
     for rung in (
-        Rung(
+        Topology(
             "single",
             "one server; the simplest topology, and a single point of failure",
-            ServerSize(workers=_all_cores()),
-            DatabaseSize(max_connections=_for_workers(_all_cores())),
+            WebServerSize(workers=_available_core_count()),
+            DatabaseSize(
+                max_connections=_max_connections_for_workers(_available_core_count())
+            ),
             together=True,
         ),
-        Rung(
+        Topology(
             "database",
             "two small servers; an app server crash loses no data, but both are "
             "single points of failure",
-            ServerSize(),
+            WebServerSize(),
             DatabaseSize(),
             pinned=True,
         ),
-        Rung(
+        Topology(
             "vertical",
             "bigger servers; they scale only up to a limit, and both are still "
             "single points of failure",
-            ServerSize(workers=_all_cores()),
+            WebServerSize(workers=_available_core_count()),
             DatabaseSize(
                 shared_buffers_mb=512,
                 work_mem_mb=16,
                 wal_buffers_mb=16,
-                max_connections=_for_workers(_all_cores()),
+                max_connections=_max_connections_for_workers(_available_core_count()),
             ),
         ),
         HORIZONTAL,
@@ -256,18 +258,18 @@ RUNGS = {
 """The centralized topologies by name."""
 
 
-def rung_named(name: str) -> Rung:
+def find_topology(name: str) -> Topology:
     """Return the topology called `name`, or raise a UsageError that lists all names."""
     if name not in RUNGS:
-        near = did_you_mean(name, RUNGS)
-        near = "" if near.startswith("known") else f"; {near}"
+        suggestion = did_you_mean(name, RUNGS)
+        suggestion = "" if suggestion.startswith("known") else f"; {suggestion}"
         raise UsageError(
-            f"there is no topology '{name}'; there are {', '.join(RUNGS)}{near}"
+            f"there is no topology '{name}'; there are {', '.join(RUNGS)}{suggestion}"
         )
     return RUNGS[name]
 
 
-def check_has_one_database(rung: Rung) -> None:
+def check_has_one_database(rung: Topology) -> None:
     """Raise UsageError if the topology cannot use an existing PostgreSQL server."""
     if rung.replicas or rung.together:
         raise UsageError(

@@ -1,9 +1,9 @@
 """The process supervisor of a shop deployment. It starts, scales and stops the servers,
 and runs periodic tasks such as autoscaling.
 
-A `Plan` tells the supervisor which servers to run. A failed server is restarted after
-one second, with backoff if the restart keeps failing. A server that was stopped on
-purpose is not restarted.
+A `DeploymentPlan` tells the supervisor which servers to run. A failed server is
+restarted after one second, with backoff if the restart keeps failing. A server that was
+stopped on purpose is not restarted.
 """
 
 import asyncio
@@ -13,30 +13,30 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from chandlery.central_baseline.errors import CentralError, StartError, UsageError
-from chandlery.common.processes.children import Processes
+from chandlery.common.processes.children import ProcessManager
 from chandlery.common.processes.component import Component
-from chandlery.common.processes.meter import Meter
+from chandlery.common.processes.meter import ResourceMeter
 from chandlery.common.processes.supervisor import AlwaysRestart, ComponentSupervisor
 
 
-class Fleet(Protocol):
+class ComponentRegistry(Protocol):
     """The part of the supervisor's interface that is needed to add and remove servers
     when scaling.
     """
 
     components: dict[str, Component]
 
-    def adopt(self, component: Component) -> None:
+    def register(self, component: Component) -> None:
         """Register a component without starting it."""
 
-    async def discard(self, name: str) -> None:
+    async def stop_and_remove(self, name: str) -> None:
         """Stop a component and remove it."""
 
 
 class Scaler(Protocol):
     """Changes the number of running servers of one kind, such as app servers."""
 
-    async def scale(self, fleet: Fleet, count: int) -> None:
+    async def scale(self, fleet: ComponentRegistry, count: int) -> None:
         """Scale until `count` components are ready. Raises UsageError for an invalid
         count.
         """
@@ -51,7 +51,7 @@ class Endpoint:
 
 
 @dataclass(frozen=True)
-class Link:
+class ServerLink:
     """A network connection from one server to another. `address` is the target's
     host:port.
     """
@@ -61,20 +61,20 @@ class Link:
     address: str
 
 
-Stages = Sequence[Sequence[Component]]
+StartupStages = Sequence[Sequence[Component]]
 
 
-async def _nothing() -> None:
-    """Do nothing. This is the default for `Plan.before`."""
+async def _do_nothing() -> None:
+    """Do nothing. This is the default for `DeploymentPlan.before`."""
 
 
-async def _at_once() -> bool:
-    """Return True. This is the default for `Plan.is_serving`."""
+async def _always_serving() -> bool:
+    """Return True. This is the default for `DeploymentPlan.is_serving`."""
     return True
 
 
 @dataclass
-class Plan:
+class DeploymentPlan:
     """The servers of a shop deployment, and the order in which they start.
 
     `start_groups` is a list of groups, which all start concurrently. Each group is a
@@ -83,37 +83,37 @@ class Plan:
     """
 
     rung: str
-    start_groups: Sequence[Stages]
+    start_groups: Sequence[StartupStages]
     endpoints: Sequence[Endpoint]
-    links: Sequence[Link]
+    links: Sequence[ServerLink]
     durability: str
     software: Mapping[str, str]
     scalers: dict[str, Scaler] = field(default_factory=dict)
     # Background tasks, such as autoscaling. The supervisor calls each task once per
     # second while the shop is running.
-    background: Sequence[Callable[[Fleet], Awaitable[None]]] = ()
+    background: Sequence[Callable[[ComponentRegistry], Awaitable[None]]] = ()
     # This is the content of admin.json, which includes a token and a password.
     admin: Mapping[str, Any] = field(default_factory=dict, repr=False)
     # A callback that runs before any server starts. For example, it can install the
     # shop on an existing database.
-    before: Callable[[], Awaitable[None]] = _nothing
+    before: Callable[[], Awaitable[None]] = _do_nothing
     # Returns True once the shop can serve requests. It is polled after all servers have
     # started, because they may still be connecting to each other.
-    is_serving: Callable[[], Awaitable[bool]] = _at_once
+    is_serving: Callable[[], Awaitable[bool]] = _always_serving
 
     @property
-    def stages(self) -> Stages:
+    def stages(self) -> StartupStages:
         """All startup stages as one flat list. Each stage is a list of servers that
         start together.
         """
         return [stage for group in self.start_groups for stage in group]
 
 
-TASK_EVERY_S = 1.0
+TASK_INTERVAL_S = 1.0
 SERVING_TIMEOUT_S = 30.0
 SERVING_POLL_S = 0.05
 
-PeriodicTask = Callable[[Fleet], Awaitable[None]]
+PeriodicTask = Callable[[ComponentRegistry], Awaitable[None]]
 
 
 class Supervisor(ComponentSupervisor):
@@ -121,13 +121,15 @@ class Supervisor(ComponentSupervisor):
 
     operations = ("list", "kill", "pause", "resume", "restart", "scale", "shutdown")
 
-    def __init__(self, plan: Plan, processes: Processes, meter: Meter) -> None:
+    def __init__(
+        self, plan: DeploymentPlan, processes: ProcessManager, meter: ResourceMeter
+    ) -> None:
         super().__init__(processes, meter, AlwaysRestart())
         self.plan = plan
-        self._background: list[asyncio.Task[None]] = []
+        self._background_tasks: list[asyncio.Task[None]] = []
         for stage in plan.stages:
             for component in stage:
-                self.adopt(component)
+                self.register(component)
 
     async def start(self) -> None:
         """Start all servers and wait until the shop can serve requests.
@@ -136,25 +138,26 @@ class Supervisor(ComponentSupervisor):
         """
         await self.plan.before()
         groups = [
-            asyncio.ensure_future(self._start(group))
+            asyncio.ensure_future(self._start_group(group))
             for group in self.plan.start_groups
         ]
         try:
             await asyncio.gather(*groups)
-            await self._until_serving()
+            await self._wait_until_serving()
         finally:
             for group in groups:
                 group.cancel()
             await asyncio.gather(*groups, return_exceptions=True)
-        self._background = [
-            asyncio.ensure_future(self._keep(work)) for work in self.plan.background
+        self._background_tasks = [
+            asyncio.ensure_future(self._run_periodically(work))
+            for work in self.plan.background
         ]
 
-    async def _start(self, group: Stages) -> None:
+    async def _start_group(self, group: StartupStages) -> None:
         for stage in group:
-            await self.start_together(stage)
+            await self.start_concurrently(stage)
 
-    async def _until_serving(self) -> None:
+    async def _wait_until_serving(self) -> None:
         deadline = time.monotonic() + SERVING_TIMEOUT_S
         while not await self.plan.is_serving():
             if time.monotonic() > deadline:
@@ -168,7 +171,7 @@ class Supervisor(ComponentSupervisor):
         """Stop all components in reverse start order. Return a future that resolves to
         the names of the stopped components.
         """
-        for task in self._background:
+        for task in self._background_tasks:
             task.cancel()
         return super().stop()
 
@@ -178,48 +181,50 @@ class Supervisor(ComponentSupervisor):
         Servers added by scaling are not in the start plan. Each of them is stopped
         together with the planned servers that have the same role.
         """
-        known = {c.name for stage in self.plan.stages for c in stage}
-        added = [c for c in self.components.values() if c.name not in known]
+        component_names = {c.name for stage in self.plan.stages for c in stage}
+        added = [c for c in self.components.values() if c.name not in component_names]
         stages = [
             [self.components[c.name] for c in stage if c.name in self.components]
             for stage in self.plan.stages
         ]
         for component in added:
             roles = [{c.role for c in stage} for stage in self.plan.stages]
-            home = next(i for i, found in enumerate(roles) if component.role in found)
-            stages[home].append(component)
+            role_index = next(
+                i for i, found in enumerate(roles) if component.role in found
+            )
+            stages[role_index].append(component)
         return [stage[::-1] for stage in reversed(stages)]
 
-    async def stop_one(self, component: Component) -> None:
+    async def stop_component(self, component: Component) -> None:
         """Stop a component, and report how long it took."""
-        began = time.monotonic()
-        await super().stop_one(component)
-        took_s = time.monotonic() - began
-        self.say(f"{component.name} has stopped after {took_s:.1f} s")
+        started_s = time.monotonic()
+        await super().stop_component(component)
+        took_s = time.monotonic() - started_s
+        self.log_line(f"{component.name} has stopped after {took_s:.1f} s")
 
-    async def handle(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
+    async def handle_request(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
         """Handle one request from the control socket, including `scale`."""
         if op != "scale":
-            return await super().handle(op, request)
+            return await super().handle_request(op, request)
         role, count = str(request.get("role")), request.get("count")
         scaler = self.plan.scalers.get(role)
         if scaler is None:
-            able = ", ".join(self.plan.scalers) or "none"
+            scalable = ", ".join(self.plan.scalers) or "none"
             raise UsageError(
-                f"this topology cannot scale '{role}'; it can scale: {able}"
+                f"this topology cannot scale '{role}'; it can scale: {scalable}"
             )
         if not isinstance(count, int) or isinstance(count, bool):
             raise UsageError("count must be a whole number")
         await scaler.scale(self, count)
         return {"count": count}
 
-    async def _keep(self, work: PeriodicTask) -> None:
-        """Call `work` every `TASK_EVERY_S` seconds. If a call fails, log the error and
-        continue.
+    async def _run_periodically(self, work: PeriodicTask) -> None:
+        """Call `work` every `TASK_INTERVAL_S` seconds. If a call fails, log the error
+        and continue.
         """
         while True:
             try:
                 await work(self)
             except (CentralError, OSError) as error:
-                self.say(f"a periodic task failed: {error}")
-            await asyncio.sleep(TASK_EVERY_S)
+                self.log_line(f"a periodic task failed: {error}")
+            await asyncio.sleep(TASK_INTERVAL_S)

@@ -19,18 +19,22 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import Any, NoReturn
 
-_WHOLE = re.compile(r"\s*[+-]?[0-9]{1,80}\s*")
-_DECIMAL = re.compile(r"\s*[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]+)?\s*")
-_OPTION = re.compile(r"(?<!\S)--?[a-z][a-z-]*(?=[=\s]|$)")
-_CHOICE = re.compile(r"invalid choice: ['\"]?(.*?)['\"]?,? .*?\(choose from (.*)\)")
-_REPEATS = (
+_INTEGER_PATTERN = re.compile(r"\s*[+-]?[0-9]{1,80}\s*")
+_DECIMAL_PATTERN = re.compile(
+    r"\s*[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]+)?\s*"
+)
+_OPTION_PATTERN = re.compile(r"(?<!\S)--?[a-z][a-z-]*(?=[=\s]|$)")
+_INVALID_CHOICE_PATTERN = re.compile(
+    r"invalid choice: ['\"]?(.*?)['\"]?,? .*?\(choose from (.*)\)"
+)
+_VALUE_REDACTIONS = (
     (re.compile(r"(invalid \S+ value): .*"), r"\1"),
     (re.compile(r"ignored explicit argument .*"), "takes no value"),
     (re.compile(r"(ambiguous option: --?[\w-]+)=.*( could match)"), r"\1\2"),
 )
 
 
-class Exit(IntEnum):
+class ExitCode(IntEnum):
     """Exit codes of every `chandlery` command."""
 
     OK = 0
@@ -51,7 +55,7 @@ class Exit(IntEnum):
 class CommandError(Exception):
     """A user-facing error whose message says what is wrong and what to do next."""
 
-    def __init__(self, message: str, exit_code: Exit = Exit.USAGE) -> None:
+    def __init__(self, message: str, exit_code: ExitCode = ExitCode.USAGE) -> None:
         super().__init__(message)
         self.exit_code = exit_code
 
@@ -63,24 +67,24 @@ class Parser(argparse.ArgumentParser):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self.register("type", int, whole_number)
-        self.register("type", float, decimal_number)
+        self.register("type", int, parse_integer_argument)
+        self.register("type", float, parse_decimal_argument)
 
     def error(self, message: str) -> NoReturn:
         """Print the error without any argument values, and exit with code 2."""
-        super().error(_without_values(message.replace("\n", " ")))
+        super().error(_redact_argument_values(message.replace("\n", " ")))
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         """Parse as argparse does, but reject a misspelt option and suggest the right
         one.
         """
-        known, rest = super().parse_known_args(args, namespace)
+        parsed, rest = super().parse_known_args(args, namespace)
         for word in rest:
             if word.startswith("--"):
-                self._suggest(word.partition("=")[0])
-        return known, rest
+                self._suggest_option(word.partition("=")[0])
+        return parsed, rest
 
-    def _suggest(self, option: str) -> None:
+    def _suggest_option(self, option: str) -> None:
         """Exit with a "did you mean" error if an unknown option resembles a known
         option.
 
@@ -89,42 +93,42 @@ class Parser(argparse.ArgumentParser):
         """
         from chandlery.common.documents import did_you_mean
 
-        near = did_you_mean(option, self._option_string_actions)
-        if near.startswith("did"):
-            self.error(f"there is no such option; {near}")
+        suggestion = did_you_mean(option, self._option_string_actions)
+        if suggestion.startswith("did"):
+            self.error(f"there is no such option; {suggestion}")
 
 
-def whole_number(text: str) -> int:
+def parse_integer_argument(text: str) -> int:
     """Parse a decimal integer. Raises ArgumentTypeError for any other text."""
-    if not _WHOLE.fullmatch(text):
+    if not _INTEGER_PATTERN.fullmatch(text):
         raise argparse.ArgumentTypeError(
             "invalid int value; write a whole number with digits only, such as 1000"
         )
     return int(text)
 
 
-def decimal_number(text: str) -> float:
+def parse_decimal_argument(text: str) -> float:
     """Parse a finite decimal number. Raises ArgumentTypeError for any other text."""
-    if not _DECIMAL.fullmatch(text) or not math.isfinite(float(text)):
+    if not _DECIMAL_PATTERN.fullmatch(text) or not math.isfinite(float(text)):
         raise argparse.ArgumentTypeError(
             "invalid float value; write a number without its unit, such as 2.5"
         )
     return float(text)
 
 
-def _without_values(message: str) -> str:
-    about, found, typed = message.partition("unrecognized arguments")
-    if found:
-        options = ", ".join(_OPTION.findall(typed))
-        return f"{about}{found}: {options or 'more words than it takes'}"
-    if match := _CHOICE.search(message):
+def _redact_argument_values(message: str) -> str:
+    prefix, marker, typed = message.partition("unrecognized arguments")
+    if marker:
+        options = ", ".join(_OPTION_PATTERN.findall(typed))
+        return f"{prefix}{marker}: {options or 'more words than it takes'}"
+    if match := _INVALID_CHOICE_PATTERN.search(message):
         from chandlery.common.documents import did_you_mean
 
         choices = [choice.strip(" '\"") for choice in match[2].split(",")]
         hint = did_you_mean(match[1], choices)
         return f"{message[: match.start()]}invalid choice; {hint}"
-    for pattern, said in _REPEATS:
-        message = pattern.sub(said, message)
+    for pattern, replacement in _VALUE_REDACTIONS:
+        message = pattern.sub(replacement, message)
     return message
 
 
@@ -141,10 +145,10 @@ def print_json(document: Any) -> None:
 
 def print_table(titles: Sequence[object], rows: Sequence[Sequence[object]]) -> None:
     """Print a table whose columns are as wide as their content."""
-    print("\n".join(table_lines([titles, *rows])))
+    print("\n".join(format_table_lines([titles, *rows])))
 
 
-def table_lines(rows: Sequence[Sequence[object]]) -> list[str]:
+def format_table_lines(rows: Sequence[Sequence[object]]) -> list[str]:
     """Format rows as lines with aligned columns. The first row holds the titles."""
     cells = [[str(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]

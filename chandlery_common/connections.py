@@ -10,16 +10,16 @@ from typing import cast
 import uvloop
 from uvloop.loop import SSLProtocol as UvloopTls  # type: ignore[attr-defined]
 
-READ_BYTES = 65_536
+TLS_READ_BUFFER_BYTES = 65_536
 
 
-class AsyncioTls(SSLProtocol):
+class SmallBufferTlsProtocol(SSLProtocol):
     """The standard library's TLS protocol, with a smaller buffer."""
 
-    max_size = READ_BYTES
+    max_size = TLS_READ_BUFFER_BYTES
 
 
-def server_tls(
+def wrap_server_tls(
     application: asyncio.Protocol,
     context: ssl.SSLContext,
     done: "asyncio.Future[None]",
@@ -34,7 +34,7 @@ def server_tls(
     """
     loop = asyncio.get_running_loop()
     # uvloop has its own compiled TLS protocol, which only its loop can run.
-    kind = UvloopTls if isinstance(loop, uvloop.Loop) else AsyncioTls
+    kind = UvloopTls if isinstance(loop, uvloop.Loop) else SmallBufferTlsProtocol
     tls = kind(
         loop,
         application,
@@ -46,7 +46,7 @@ def server_tls(
     return cast("SSLProtocol", tls)
 
 
-def drop_frames(error: BaseException | None) -> None:
+def clear_tracebacks(error: BaseException | None) -> None:
     """Remove the tracebacks from an exception and from its `__context__` chain.
 
     Connection objects may store exceptions, and a traceback can refer back to the

@@ -16,7 +16,7 @@ from typing import NamedTuple, cast
 
 from dnslib import QTYPE, DNSError, DNSRecord
 
-TIMEOUT_S = 1.0
+QUERY_TIMEOUT_S = 1.0
 
 
 class DnsAnswer(NamedTuple):
@@ -26,15 +26,15 @@ class DnsAnswer(NamedTuple):
     ttl_s: float
 
 
-class _Question(asyncio.DatagramProtocol):
+class _DnsQueryProtocol(asyncio.DatagramProtocol):
     def __init__(self, question: bytes, reply: "asyncio.Future[bytes]") -> None:
-        self._question = question
+        self._query = question
         self._reply = reply
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # The cast is needed because asyncio's datagram transports do not subclass
         # DatagramTransport.
-        cast("asyncio.DatagramTransport", transport).sendto(self._question)
+        cast("asyncio.DatagramTransport", transport).sendto(self._query)
 
     def datagram_received(self, data: bytes, _: object) -> None:
         if not self._reply.done():
@@ -49,20 +49,20 @@ async def resolve(
     name: str,
     servers: Iterable[tuple[str, int]],
     source: str | None = None,
-    timeout_s: float = TIMEOUT_S,
+    timeout_s: float = QUERY_TIMEOUT_S,
 ) -> list[DnsAnswer] | None:
     """Return the IPv4 addresses of `name` from the first server that responds in time,
     or None if no server does.
     """
     loop = asyncio.get_running_loop()
-    question = DNSRecord.question(name, "A").pack()
+    query = DNSRecord.question(name, "A").pack()
     for server in servers:
         reply: asyncio.Future[bytes] = loop.create_future()
         transport = None
         try:
             async with asyncio.timeout(timeout_s):
                 transport, _ = await loop.create_datagram_endpoint(
-                    partial(_Question, question, reply),
+                    partial(_DnsQueryProtocol, query, reply),
                     remote_addr=server,
                     local_addr=None if source is None else (source, 0),
                 )

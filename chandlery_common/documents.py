@@ -4,9 +4,9 @@
     rows = read_json(path)
 
 Files must be UTF-8, or UTF-16 or UTF-32 with a byte-order mark. Byte-order marks are
-removed and Windows line endings are accepted. Errors (`Unreadable`) name the file, the
-position and the cause, but never the content, which may be secret. Size and nesting
-depth are limited, because deep nesting would crash a recursive parser.
+removed and Windows line endings are accepted. Errors (`UnreadableInputError`) name the
+file, the position and the cause, but never the content, which may be secret. Size and
+nesting depth are limited, because deep nesting would crash a recursive parser.
 """
 
 import codecs
@@ -23,25 +23,29 @@ from typing import Any, NoReturn
 
 import orjson
 
-MAX_BYTES = 16 * 1024 * 1024
-MAX_DEPTH = 64
-NESTED = list, dict
+MAX_FILE_BYTES = 16 * 1024 * 1024
+MAX_NESTING_DEPTH = 64
+CONTAINER_TYPES = list, dict
 # Matches unusual Unicode spaces, which may occur in text pasted from web pages and word
 # processors. When parsing JSON and TOML, this module treats them as plain spaces,
 # except inside quoted strings.
-_BLANK = re.compile("[\\u00a0\\u2000-\\u200b\\u202f\\u205f\\u3000\\ufeff]")
-_JSON_BLANKS = re.compile(r'("(?:\\.|[^"\\])*")|' + _BLANK.pattern)
-_TOML_BLANKS = re.compile(
-    r'("""[\s\S]*?"""|' + r"'''[\s\S]*?'''|'[^'\n]*'|#[^\n]*|"
-    r'"(?:\\.|[^"\\\n])*")|' + _BLANK.pattern
+_UNICODE_SPACE_PATTERN = re.compile(
+    "[\\u00a0\\u2000-\\u200b\\u202f\\u205f\\u3000\\ufeff]"
 )
-_PRINTED = re.compile("[\\u2018\\u2019\\u201c-\\u201e]")
-_WORD = re.compile(r"[A-Za-z_ -]{1,40}")
+_JSON_UNICODE_SPACE_PATTERN = re.compile(
+    r'("(?:\\.|[^"\\])*")|' + _UNICODE_SPACE_PATTERN.pattern
+)
+_TOML_UNICODE_SPACE_PATTERN = re.compile(
+    r'("""[\s\S]*?"""|' + r"'''[\s\S]*?'''|'[^'\n]*'|#[^\n]*|"
+    r'"(?:\\.|[^"\\\n])*")|' + _UNICODE_SPACE_PATTERN.pattern
+)
+_CURLY_QUOTE_PATTERN = re.compile("[\\u2018\\u2019\\u201c-\\u201e]")
+_SAFE_KEY_PATTERN = re.compile(r"[A-Za-z_ -]{1,40}")
 
 # Byte-order marks and their encodings. UTF-32 must come before UTF-16, because the
 # UTF-32 little-endian mark begins with the same two bytes as the UTF-16 little-endian
 # mark.
-_MARKS = (
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
@@ -50,7 +54,7 @@ _MARKS = (
 )
 
 
-class Unreadable(ValueError):
+class UnreadableInputError(ValueError):
     """A file or message cannot be read or parsed. The error message says where and why,
     but does not quote the content, which may be secret.
     """
@@ -58,7 +62,7 @@ class Unreadable(ValueError):
     exit_code = 2
 
 
-class Exposed(Unreadable):
+class ExposedSecretError(UnreadableInputError):
     """A file that contains a secret is accessible to users other than its owner."""
 
     exit_code = 3
@@ -69,7 +73,7 @@ def decode_text(data: bytes, name: str) -> str:
     in error messages.
     """
     encoding = "utf-8"
-    for mark, marked in _MARKS:
+    for mark, marked in _BYTE_ORDER_MARKS:
         if data.startswith(mark):
             data, encoding = data[len(mark) :], marked
             break
@@ -77,19 +81,19 @@ def decode_text(data: bytes, name: str) -> str:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise Unreadable(
+        raise UnreadableInputError(
             f"{name} is not {encoding.upper()} (line {line}; is it in an older code "
             "page such as Windows-1252?): save it with the encoding UTF-8"
         ) from None
     if "\0" in text:
-        raise Unreadable(
+        raise UnreadableInputError(
             f"{name} is not text, or is UTF-16 without a byte-order mark: save it "
             "with the encoding UTF-8"
         )
     return text.replace("\r\n", "\n")
 
 
-def read_bytes(path: Path, most: int = MAX_BYTES, private: bool = False) -> bytes:
+def read_bytes(path: Path, most: int = MAX_FILE_BYTES, private: bool = False) -> bytes:
     """Read a file's bytes. The parameter `most` is the maximum allowed size.
 
     Raises Unreadable if the file is too large or cannot be read. Raises Exposed if
@@ -99,19 +103,19 @@ def read_bytes(path: Path, most: int = MAX_BYTES, private: bool = False) -> byte
         with path.open("rb") as file:
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
             if private and mode & (stat.S_IRWXG | stat.S_IRWXO):
-                raise Exposed(
+                raise ExposedSecretError(
                     f"{path} can be read by others (mode {mode:04o}): run `chmod 600 "
                     f"{path}`, and replace the secret if it may have leaked"
                 )
             data = file.read(most + 1)
     except OSError as error:
-        raise Unreadable(f"cannot read {path}: {error.strerror}") from None
+        raise UnreadableInputError(f"cannot read {path}: {error.strerror}") from None
     if len(data) > most:
-        raise Unreadable(f"{path} is larger than {most:,} bytes")
+        raise UnreadableInputError(f"{path} is larger than {most:,} bytes")
     return data
 
 
-def read_text(path: Path, most: int = MAX_BYTES) -> str:
+def read_text(path: Path, most: int = MAX_FILE_BYTES) -> str:
     """Read and decode a text file. The parameter `most` is the maximum size in bytes.
 
     Raises Unreadable if the file is too large, cannot be read or is not text.
@@ -119,7 +123,7 @@ def read_text(path: Path, most: int = MAX_BYTES) -> str:
     return decode_text(read_bytes(path, most), str(path))
 
 
-def parse_json(text: str | bytes, name: str, depth: int = MAX_DEPTH) -> Any:
+def parse_json(text: str | bytes, name: str, depth: int = MAX_NESTING_DEPTH) -> Any:
     """Parse JSON, keeping integers of any size exact.
 
     Raises Unreadable if the text is invalid, has a duplicate key in an object, or is
@@ -133,25 +137,29 @@ def parse_json(text: str | bytes, name: str, depth: int = MAX_DEPTH) -> Any:
         # then produces the result, because it keeps large integers exact.
         orjson.loads(text)
     except orjson.JSONDecodeError as error:
-        if (plain := _JSON_BLANKS.sub(_as_typed, text)) != text:
-            return parse_json(plain, name, depth)
-        _refuse_json(name, text, error)
+        if (
+            normalized := _JSON_UNICODE_SPACE_PATTERN.sub(_normalize_space, text)
+        ) != text:
+            return parse_json(normalized, name, depth)
+        _json_syntax_error(name, text, error)
     try:
-        document = json.loads(text, object_pairs_hook=_without_repeats)
+        document = json.loads(text, object_pairs_hook=_reject_duplicate_keys)
     except json.JSONDecodeError as error:
-        _refuse_json(name, text, error)
+        _json_syntax_error(name, text, error)
     except RecursionError:
-        raise _too_deep(name, depth) from None
+        raise _nesting_depth_error(name, depth) from None
     except (
         ValueError
     ) as error:  # The text has a duplicate key, or a number with thousands of digits.
-        raise Unreadable(f"{name} is not valid JSON: {error}") from None
-    if is_deeper(document, depth):
-        raise _too_deep(name, depth)
+        raise UnreadableInputError(f"{name} is not valid JSON: {error}") from None
+    if exceeds_nesting_depth(document, depth):
+        raise _nesting_depth_error(name, depth)
     return document
 
 
-def read_json(path: Path, most: int = MAX_BYTES, depth: int = MAX_DEPTH) -> Any:
+def read_json(
+    path: Path, most: int = MAX_FILE_BYTES, depth: int = MAX_NESTING_DEPTH
+) -> Any:
     """Read and parse a JSON file. Raises Unreadable."""
     return parse_json(read_text(path, most), str(path), depth)
 
@@ -161,13 +169,17 @@ def parse_toml(text: str, name: str) -> dict[str, Any]:
     try:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        if (plain := _TOML_BLANKS.sub(_as_typed, text)) != text:
-            return parse_toml(plain, name)
-        raise Unreadable(f"{name} is not valid TOML: {error}{_sign(text)}") from None
+        if (
+            normalized := _TOML_UNICODE_SPACE_PATTERN.sub(_normalize_space, text)
+        ) != text:
+            return parse_toml(normalized, name)
+        raise UnreadableInputError(
+            f"{name} is not valid TOML: {error}{_curly_quote_hint(text)}"
+        ) from None
     except RecursionError:
-        raise _too_deep(name, MAX_DEPTH) from None
-    if is_deeper(document, MAX_DEPTH):
-        raise _too_deep(name, MAX_DEPTH)
+        raise _nesting_depth_error(name, MAX_NESTING_DEPTH) from None
+    if exceeds_nesting_depth(document, MAX_NESTING_DEPTH):
+        raise _nesting_depth_error(name, MAX_NESTING_DEPTH)
     return document
 
 
@@ -193,15 +205,15 @@ def write_json(path: Path, document: object, mode: int = 0o600) -> None:
     write_file(path, json.dumps(document, indent=2) + "\n", mode)
 
 
-def is_deeper(document: object, depth: int) -> bool:
+def exceeds_nesting_depth(document: object, depth: int) -> bool:
     """Return True if lists and dicts are nested more than `depth` levels deep."""
-    level = [document] if isinstance(document, NESTED) else []
+    level = [document] if isinstance(document, CONTAINER_TYPES) else []
     for _ in range(depth):
         level = [
             inner
             for outer in level
             for inner in (outer.values() if isinstance(outer, dict) else outer)
-            if isinstance(inner, NESTED)
+            if isinstance(inner, CONTAINER_TYPES)
         ]
         if not level:
             return False
@@ -221,41 +233,43 @@ def did_you_mean(name: str, known: Iterable[str]) -> str:
     return f"known: {', '.join(names)}"
 
 
-def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     fields = dict(pairs)
     if len(fields) < len(pairs):
-        [(twice, _)] = Counter(name for name, _ in pairs).most_common(1)
+        [(duplicate, _)] = Counter(name for name, _ in pairs).most_common(1)
         # Name the duplicate JSON key in the error only if it is a plain word. Anything
         # else could be a private key or a password.
-        named = f" ('{twice}')" if _WORD.fullmatch(twice) else ""
-        raise ValueError(f"a key appears twice in one object{named}")
+        key_note = f" ('{duplicate}')" if _SAFE_KEY_PATTERN.fullmatch(duplicate) else ""
+        raise ValueError(f"a key appears twice in one object{key_note}")
     return fields
 
 
-def _refuse_json(name: str, text: str, error: json.JSONDecodeError) -> NoReturn:
-    place = f"line {error.lineno}, column {error.colno}"
-    why = f"{error.msg} ({place}){_sign(text)}"
-    raise Unreadable(f"{name} is not valid JSON: {why}") from None
+def _json_syntax_error(name: str, text: str, error: json.JSONDecodeError) -> NoReturn:
+    position = f"line {error.lineno}, column {error.colno}"
+    reason = f"{error.msg} ({position}){_curly_quote_hint(text)}"
+    raise UnreadableInputError(f"{name} is not valid JSON: {reason}") from None
 
 
-def _as_typed(found: re.Match[str]) -> str:
+def _normalize_space(match: re.Match[str]) -> str:
     """Regex replacement callback that turns a Unicode space into a plain space.
 
     A match that is a quoted string or a comment is returned unchanged.
     """
-    return found[1] or " "
+    return match[1] or " "
 
 
-def _sign(text: str) -> str:
+def _curly_quote_hint(text: str) -> str:
     """Return a hint that points to the first typographic quote in `text`, if any."""
     for number, line in enumerate(text.split("\n"), 1):
-        if found := _PRINTED.search(line):
-            return f"; line {number} has a typographic {found[0]}: type a plain one"
+        if match := _CURLY_QUOTE_PATTERN.search(line):
+            return f"; line {number} has a typographic {match[0]}: type a plain one"
     return ""
 
 
-def _too_deep(name: str, depth: int) -> Unreadable:
-    return Unreadable(f"{name} is nested too deeply: at most {depth} levels are read")
+def _nesting_depth_error(name: str, depth: int) -> UnreadableInputError:
+    return UnreadableInputError(
+        f"{name} is nested too deeply: at most {depth} levels are read"
+    )
 
 
 def cache_folder(kind: str) -> Path:

@@ -1,6 +1,7 @@
 """Validates the node URLs that users type, and sends HTTP requests to them.
 
-    with open_url(post(endpoint_url(text), body), timeout_s=10) as answer:
+    request = build_json_request(parse_endpoint_url(text), body)
+    with open_url(request, timeout_s=10) as answer:
 
 urllib would treat `user:password@` as part of the host. This module turns it into an
 Authorization header (Basic, RFC 7617), which is not forwarded on redirects.
@@ -17,52 +18,60 @@ import urllib.request
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from chandlery.common.documents import Unreadable
+from chandlery.common.documents import UnreadableInputError
 
-VARIABLE = "CHANDLERY_ENDPOINT"
+ENDPOINT_ENV_VAR = "CHANDLERY_ENDPOINT"
 """Name of the environment variable that holds the default node URL for CLI commands.
 
 For a URL with a password, the variable is safer than a command-line argument. Other
 users of the machine can see command lines, but not environment variables.
 """
-HERE = {"0.0.0.0": "127.0.0.1", "::": "::1", "": "127.0.0.1"}
+LOOPBACK_BY_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1", "": "127.0.0.1"}
 """Maps each wildcard listen address to the loopback address that reaches it."""
-PAST_PROXIES = {"proxies": {"no_proxy": "127.0.0.1,localhost"}}
+NO_PROXY_KWARGS = {"proxies": {"no_proxy": "127.0.0.1,localhost"}}
 """Keyword arguments that make a client based on `requests` bypass proxies for
 localhost.
 """
 # These top-level domains are reserved for private use (RFC 6761, RFC 6762, and ICANN's
 # `.internal`).
-_NEAR_NAMES = (".localhost", ".local", ".internal")
-_without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-_HOST = r"(?:[\w.-]+|\[[0-9a-fA-F:.]+\])(?::[0-9]{1,5})?"
-_PLACE = re.compile(rf"(?:[^\s/?#@]*@)?{_HOST}(?:[/?]\S*)?")
+_PRIVATE_DOMAIN_SUFFIXES = (".localhost", ".local", ".internal")
+_no_proxy_opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+_HOST_PORT_REGEX = r"(?:[\w.-]+|\[[0-9a-fA-F:.]+\])(?::[0-9]{1,5})?"
+_SCHEMELESS_URL_PATTERN = re.compile(rf"(?:[^\s/?#@]*@)?{_HOST_PORT_REGEX}(?:[/?]\S*)?")
 # Matches a plain host name with an optional port. Error messages may quote user input
 # that matches this pattern, because such input is unlikely to be a password.
-_PLAIN = re.compile(r"(?:localhost|[\w-]+(?:\.[\w-]+)+|[\w-]+(?=:\d))(?::\d{1,5})?")
+_PLAIN_HOST_PATTERN = re.compile(
+    r"(?:localhost|[\w-]+(?:\.[\w-]+)+|[\w-]+(?=:\d))(?::\d{1,5})?"
+)
 
 
-def endpoint_url(text: str) -> str:
+def parse_endpoint_url(text: str) -> str:
     """Validate and normalize a node URL typed by a user.
 
     Raises Unreadable if the URL is invalid. The error message suggests a valid URL,
     leaving out any user name, password and path.
     """
     text = text.strip()
-    scheme, mark, place = text.partition("://")
-    if mark and scheme.lower() in ("http", "https") and _is_place(place):
-        return f"{scheme.lower()}://{place}"
-    near = place if mark else text
-    like = near if _PLAIN.fullmatch(near) and _is_place(near) else "HOST:PORT"
+    scheme, mark, remainder = text.partition("://")
+    if mark and scheme.lower() in ("http", "https") and _is_schemeless_url(remainder):
+        return f"{scheme.lower()}://{remainder}"
+    authority = remainder if mark else text
+    example = (
+        authority
+        if _PLAIN_HOST_PATTERN.fullmatch(authority) and _is_schemeless_url(authority)
+        else "HOST:PORT"
+    )
     hint = (
         "; the user and password before the @ must be percent-encoded"
         if "@" in text
         else ""
     )
-    raise Unreadable(f"invalid endpoint: use a URL like http://{like}{hint}")
+    raise UnreadableInputError(
+        f"invalid endpoint: use a URL like http://{example}{hint}"
+    )
 
 
-def client_host(text: str) -> str:
+def parse_client_host(text: str) -> str:
     """Validate the host name or IP address at which clients reach a server. Raises
     Unreadable.
     """
@@ -72,36 +81,38 @@ def client_host(text: str) -> str:
     except ValueError:
         is_host = re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9.-]{0,252}", host) is not None
     if not is_host:
-        raise Unreadable(
+        raise UnreadableInputError(
             "--host: give the host name or IP address that clients use, without a port"
         )
     return host
 
 
-def place_of(host: str, port: int) -> str:
+def format_host_port(host: str, port: int) -> str:
     """Format HOST:PORT as in a URL, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def url_here(host: str, port: int) -> str:
+def local_url(host: str, port: int) -> str:
     """Return the URL at which local clients reach a server bound to host:port."""
-    return f"http://{place_of(HERE.get(host, host), port)}"
+    return f"http://{format_host_port(LOOPBACK_BY_WILDCARD.get(host, host), port)}"
 
 
-def _is_place(text: str) -> bool:
+def _is_schemeless_url(text: str) -> bool:
     """Return True if `text` has the form [USER[:PASSWORD]@]HOST[:PORT][/PATH]."""
     try:
         port = urlsplit(f"//{text}").port
     except ValueError:
         return False
-    return _PLACE.fullmatch(text) is not None and port != 0
+    return _SCHEMELESS_URL_PATTERN.fullmatch(text) is not None and port != 0
 
 
-def post(url: str, body: bytes | None = None) -> urllib.request.Request:
+def build_json_request(url: str, body: bytes | None = None) -> urllib.request.Request:
     """Build a POST request with a JSON body, or a GET request if `body` is None."""
     parts = urlsplit(url)
-    plain = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
-    request = urllib.request.Request(plain, body, {"Content-Type": "application/json"})
+    url_no_login = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
+    request = urllib.request.Request(
+        url_no_login, body, {"Content-Type": "application/json"}
+    )
     if parts.username is not None:
         pair = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
         value = f"Basic {base64.b64encode(pair.encode()).decode()}"
@@ -109,7 +120,7 @@ def post(url: str, body: bytes | None = None) -> urllib.request.Request:
     return request
 
 
-def is_near(url: str) -> bool:
+def is_private_host(url: str) -> bool:
     """Return True if the URL's host is this machine, a private address, or a name on a
     private network (such as a container name).
     """
@@ -117,11 +128,11 @@ def is_near(url: str) -> bool:
     try:
         return not ipaddress.ip_address(host.partition("%")[0]).is_global
     except ValueError:
-        return "." not in host or host.endswith(_NEAR_NAMES)
+        return "." not in host or host.endswith(_PRIVATE_DOMAIN_SUFFIXES)
 
 
 def open_url(request: urllib.request.Request, timeout_s: float) -> Any:
     """Call `urllib.request.urlopen`, bypassing proxies for local and private hosts."""
-    if is_near(request.full_url):
-        return _without_proxy.open(request, timeout=timeout_s)
+    if is_private_host(request.full_url):
+        return _no_proxy_opener.open(request, timeout=timeout_s)
     return urllib.request.urlopen(request, timeout=timeout_s)

@@ -22,27 +22,29 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from chandlery.common.showing import NATIVE_SOURCE
+from chandlery.common.showing import NATIVE_SOURCE_PATH
 
-NAME = "chandlery"
-NATIVE = "chandlery-native"
+PACKAGE_NAME = "chandlery"
+NATIVE_PACKAGE_NAME = "chandlery-native"
 # The documentation's root directory is found by searching for this file.
-GUIDE = "ARCHITECTURE.md"
-ROOT = Path(__file__).resolve().parent.parent
+ARCHITECTURE_FILE = "ARCHITECTURE.md"
+SOURCE_ROOT = Path(__file__).resolve().parent.parent
 """The root directory of the source checkout. If chandlery was installed from a wheel,
 this is the installed package's directory instead.
 """
-PYTHON_MODULE = (sys.executable, "-P", "-m")
+RUN_MODULE_COMMAND = (sys.executable, "-P", "-m")
 """Command prefix that runs a module without putting the working directory on
 `sys.path`.
 """
 
 
-_OF_AN_EXTRA = re.compile(r"""(.+?)(?:\s*;| and) extra == ['"]([\w-]+)['"]""")
+_EXTRA_REQUIREMENT_PATTERN = re.compile(
+    r"""(.+?)(?:\s*;| and) extra == ['"]([\w-]+)['"]"""
+)
 """Splits a Requires-Dist line into the requirement and the extra that it belongs to."""
 
 
-def how_to_get(*arguments: str) -> str:
+def install_hint(*arguments: str) -> str:
     """Return advice for an error message, such as "run `pip install X`".
 
     The suggested command installs into the current Python environment. `arguments` are
@@ -51,55 +53,69 @@ def how_to_get(*arguments: str) -> str:
     return f"run `{shlex.join([*_install_command(), *arguments])}`"
 
 
-def how_to_get_extras(*extras: str) -> str:
+def extras_install_hint(*extras: str) -> str:
     """Return advice for an error message: the command that installs the given optional
     dependency groups, such as "central".
     """
-    found = _distribution()
-    lines = map(_OF_AN_EXTRA.fullmatch, (found and found.requires) or ())
-    wanted = [line[1].replace("'", '"') for line in lines if line and line[2] in extras]
-    return how_to_get(*dict.fromkeys(wanted))
+    dist = _installed_distribution()
+    lines = map(_EXTRA_REQUIREMENT_PATTERN.fullmatch, (dist and dist.requires) or ())
+    requirements = [
+        line[1].replace("'", '"') for line in lines if line and line[2] in extras
+    ]
+    return install_hint(*dict.fromkeys(requirements))
 
 
-def how_to_get_native() -> str:
+def native_install_hint() -> str:
     """Return advice for an error message: the command that installs or upgrades
     `chandlery-native`, the optional Rust extension that executes transactions.
     """
-    if (ROOT / "Makefile").exists() and Path(sys.prefix).parent == ROOT and _has_pip():
-        where = "" if Path.cwd() == ROOT else f"-C {shlex.quote(str(ROOT))} "
-        return f"run `make {where}native`"
-    if source := _native_source():
+    if (
+        (SOURCE_ROOT / "Makefile").exists()
+        and Path(sys.prefix).parent == SOURCE_ROOT
+        and _has_pip()
+    ):
+        make_option = (
+            "" if Path.cwd() == SOURCE_ROOT else f"-C {shlex.quote(str(SOURCE_ROOT))} "
+        )
+        return f"run `make {make_option}native`"
+    if source := _native_requirement():
         rust = "" if shutil.which("cargo") else "install Rust (https://rustup.rs) and "
-        return f"{rust}{how_to_get(source)}"
-    where = _folder_of_wheels()
-    hint = how_to_get(
-        "--upgrade", "--no-index", "--find-links", where or "PLACE", NATIVE
+        return f"{rust}{install_hint(source)}"
+    make_option = _local_wheel_directory()
+    hint = install_hint(
+        "--upgrade",
+        "--no-index",
+        "--find-links",
+        make_option or "PLACE",
+        NATIVE_PACKAGE_NAME,
     )
-    if where:
+    if make_option:
         return hint
-    place = "a folder or page with its wheel"
-    return f"{hint}, where PLACE is {place} (docs/installing.md)"
+    wheel_source = "a folder or page with its wheel"
+    return f"{hint}, where PLACE is {wheel_source} (docs/installing.md)"
 
 
-def documents() -> Path:
+def docs_root() -> Path:
     """Return the root directory of chandlery's documentation.
 
     Error messages cite documentation files by their path relative to this directory.
     """
-    if (ROOT / GUIDE).exists():
-        return ROOT
-    found = _distribution()
-    for path in (found and found.files) or ():
-        if path.name == GUIDE:
+    if (SOURCE_ROOT / ARCHITECTURE_FILE).exists():
+        return SOURCE_ROOT
+    dist = _installed_distribution()
+    for path in (dist and dist.files) or ():
+        if path.name == ARCHITECTURE_FILE:
             return Path(str(path.locate())).resolve().parent
-    return ROOT
+    return SOURCE_ROOT
 
 
 def _install_command() -> list[str]:
     if not _has_pip():  # Environments created by uv have no pip.
         return ["uv", "pip", "install", "--python", sys.executable]
-    found = shutil.which("pip")
-    is_ours = found is not None and Path(found).parent == Path(sys.executable).parent
+    pip_path = shutil.which("pip")
+    is_ours = (
+        pip_path is not None and Path(pip_path).parent == Path(sys.executable).parent
+    )
     return ["pip", "install"] if is_ours else [sys.executable, "-m", "pip", "install"]
 
 
@@ -107,37 +123,43 @@ def _has_pip() -> bool:
     return find_spec("pip") is not None
 
 
-def _folder_of_wheels() -> str:
+def _local_wheel_directory() -> str:
     """Return the local directory that contains a `chandlery-native` wheel, or "".
 
     Only one directory is searched: the one from which chandlery's own wheel was
     installed.
     """
-    url = str(_origin().get("url", ""))
+    url = str(_install_source().get("url", ""))
     folder = Path(unquote(urlsplit(url).path)).parent
-    is_here = url.startswith("file:") and any(folder.glob("chandlery_native-*.whl"))
-    return str(folder) if is_here else ""
+    has_local_wheel = url.startswith("file:") and any(
+        folder.glob("chandlery_native-*.whl")
+    )
+    return str(folder) if has_local_wheel else ""
 
 
-def _origin() -> dict[str, Any]:
+def _install_source() -> dict[str, Any]:
     """Return the install source that pip recorded (PEP 610), or {} if there is none."""
-    found = _distribution()
-    recorded = (found and found.read_text("direct_url.json")) or "{}"
+    dist = _installed_distribution()
+    recorded = (dist and dist.read_text("direct_url.json")) or "{}"
     origin: dict[str, Any] = json.loads(recorded)
     return origin
 
 
-def _native_source() -> str:
+def _native_requirement() -> str:
     """Return the `pip install` argument that builds the Rust extension
     `chandlery-native` from source, or "" if the source's location is unknown.
     """
-    if (ROOT / NATIVE_SOURCE).is_dir():
-        is_here = Path.cwd() == ROOT
-        return f"./{NATIVE_SOURCE}" if is_here else str(ROOT / NATIVE_SOURCE)
-    origin = _origin()
+    if (SOURCE_ROOT / NATIVE_SOURCE_PATH).is_dir():
+        is_in_checkout = Path.cwd() == SOURCE_ROOT
+        return (
+            f"./{NATIVE_SOURCE_PATH}"
+            if is_in_checkout
+            else str(SOURCE_ROOT / NATIVE_SOURCE_PATH)
+        )
+    origin = _install_source()
     if vcs := origin.get("vcs_info"):
-        address = f"{vcs['vcs']}+{_without_password(origin['url'])}@{vcs['commit_id']}"
-        return f"{address}#subdirectory={NATIVE_SOURCE}"
+        address = f"{vcs['vcs']}+{_strip_credentials(origin['url'])}@{vcs['commit_id']}"
+        return f"{address}#subdirectory={NATIVE_SOURCE_PATH}"
     url = urlsplit(origin.get("url", ""))
     path = Path(unquote(url.path))
     if url.scheme != "file" or path.suffix == ".whl":
@@ -145,11 +167,15 @@ def _native_source() -> str:
     # chandlery was installed from an sdist or zip archive, which includes the Rust
     # extension's source.
     if path.is_file():
-        return f"{NATIVE} @ {path.as_uri()}#subdirectory={NATIVE_SOURCE}"
-    return str(path / NATIVE_SOURCE) if (path / NATIVE_SOURCE).is_dir() else ""
+        return (
+            f"{NATIVE_PACKAGE_NAME} @ {path.as_uri()}#subdirectory={NATIVE_SOURCE_PATH}"
+        )
+    return (
+        str(path / NATIVE_SOURCE_PATH) if (path / NATIVE_SOURCE_PATH).is_dir() else ""
+    )
 
 
-def _without_password(url: str) -> str:
+def _strip_credentials(url: str) -> str:
     """Remove the user name and password from the URL that chandlery was installed from.
 
     Some package installers record this URL with its password. All installers record the
@@ -161,8 +187,8 @@ def _without_password(url: str) -> str:
     return f"{scheme}://{'git@' if user == 'git' else ''}{host}{slash}{path}"
 
 
-def _distribution() -> Distribution | None:
+def _installed_distribution() -> Distribution | None:
     try:
-        return distribution(NAME)
+        return distribution(PACKAGE_NAME)
     except PackageNotFoundError:
         return None

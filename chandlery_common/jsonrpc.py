@@ -13,18 +13,28 @@ from http import HTTPStatus
 from http.client import HTTPException
 from typing import Any
 
-from chandlery.common.commands import CommandError, Exit
-from chandlery.common.documents import MAX_DEPTH, Unreadable, parse_json
-from chandlery.common.endpoints import VARIABLE, endpoint_url, is_near, open_url, post
-from chandlery.common.rpc_limits import retry_after_s
-from chandlery.common.showing import shown_url
+from chandlery.common.commands import CommandError, ExitCode
+from chandlery.common.documents import (
+    MAX_NESTING_DEPTH,
+    UnreadableInputError,
+    parse_json,
+)
+from chandlery.common.endpoints import (
+    ENDPOINT_ENV_VAR,
+    build_json_request,
+    is_private_host,
+    open_url,
+    parse_endpoint_url,
+)
+from chandlery.common.rpc_limits import parse_retry_after_s
+from chandlery.common.showing import redact_url
 
-TIMEOUT_S = 10.0
-MAX_ANSWER_BYTES = 16 * 1024 * 1024
-TOKEN_VARIABLE = "CHANDLERY_RPC_TOKEN"
+REQUEST_TIMEOUT_S = 10.0
+MAX_RESPONSE_BYTES = 16 * 1024 * 1024
+TOKEN_ENV_VAR = "CHANDLERY_RPC_TOKEN"
 
 
-class RpcAnswerError(CommandError):
+class RpcResponseError(CommandError):
     """A JSON-RPC error response, with its code, message and data. `status` is the HTTP
     status, and `retry_after_s` is the wait that the server asked for, if any.
     """
@@ -38,14 +48,14 @@ class RpcAnswerError(CommandError):
     ) -> None:
         self.status = status
         self.retry_after_s = retry_after_s
-        said = error if isinstance(error, dict) else {"message": error}
-        self.code = said.get("code")
-        self.message = str(said.get("message"))
-        self.data = said.get("data")
-        super().__init__(f"{method}: {self.message}", Exit.CHECK_FAILED)
+        error_fields = error if isinstance(error, dict) else {"message": error}
+        self.code = error_fields.get("code")
+        self.message = str(error_fields.get("message"))
+        self.data = error_fields.get("data")
+        super().__init__(f"{method}: {self.message}", ExitCode.CHECK_FAILED)
 
 
-class NoAnswer(CommandError, ConnectionError):
+class NoResponseError(CommandError, ConnectionError):
     """No valid JSON-RPC response was received from the URL.
 
     `reason` is the connection error, if there was one. `status` is the HTTP status, if
@@ -56,7 +66,7 @@ class NoAnswer(CommandError, ConnectionError):
     def __init__(
         self,
         message: str,
-        exit_code: Exit = Exit.CHECK_FAILED,
+        exit_code: ExitCode = ExitCode.CHECK_FAILED,
         *,
         reason: str = "",
         status: int = 0,
@@ -72,9 +82,9 @@ def call(
     url: str,
     method: str,
     *params: Any,
-    timeout_s: float = TIMEOUT_S,
-    most_bytes: int = MAX_ANSWER_BYTES,
-    depth: int = MAX_DEPTH,
+    timeout_s: float = REQUEST_TIMEOUT_S,
+    most_bytes: int = MAX_RESPONSE_BYTES,
+    depth: int = MAX_NESTING_DEPTH,
     token: str | None = None,
 ) -> Any:
     """Call a JSON-RPC method and return its result.
@@ -86,57 +96,64 @@ def call(
     from the environment is sent only to local or private hosts, and to the URL in
     CHANDLERY_ENDPOINT.
 
-    Raises NoAnswer if no response arrives, RpcAnswerError for an error response, and
-    Unreadable if `url` is invalid.
+    Raises NoResponseError if no response arrives, RpcResponseError for an error
+    response, and Unreadable if `url` is invalid.
     """
     body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": list(params)}
-    url = endpoint_url(url)
-    request = post(url, json.dumps(body).encode())
-    if token := _token_for(url) if token is None else token:
+    url = parse_endpoint_url(url)
+    request = build_json_request(url, json.dumps(body).encode())
+    if token := _auth_token_for(url) if token is None else token:
         request.add_unredirected_header("Authorization", f"Bearer {token}")
-    shown, status, wait_s = shown_url(url), int(HTTPStatus.OK), None
+    display_url, status, wait_s = redact_url(url), int(HTTPStatus.OK), None
     try:
         with open_url(request, timeout_s) as response:
             data = response.read(most_bytes + 1)
     except urllib.error.HTTPError as error:
         with error:
             data = error.read(most_bytes + 1)
-        status, wait_s = error.code, retry_after_s(error.headers.get("Retry-After", ""))
+        status, wait_s = (
+            error.code,
+            parse_retry_after_s(error.headers.get("Retry-After", "")),
+        )
         if status == HTTPStatus.UNAUTHORIZED:
-            wanted = f"{shown} requires a token: set {TOKEN_VARIABLE}"
-            raise NoAnswer(wanted, Exit.USAGE, status=error.code) from None
+            token_hint = f"{display_url} requires a token: set {TOKEN_ENV_VAR}"
+            raise NoResponseError(
+                token_hint, ExitCode.USAGE, status=error.code
+            ) from None
         # Hosted nodes may send a JSON-RPC error together with an HTTP error status.
         if b'"error"' not in data:
-            refused = f"{shown} answered {error.code} {error.reason}"
-            raise NoAnswer(
-                refused, Exit.USAGE, status=status, retry_after_s=wait_s
+            refused = f"{display_url} answered {error.code} {error.reason}"
+            raise NoResponseError(
+                refused, ExitCode.USAGE, status=status, retry_after_s=wait_s
             ) from None
     except (urllib.error.URLError, HTTPException, OSError, ValueError) as error:
         reason = str(getattr(error, "reason", error))
-        raise NoAnswer(
-            f"no node answers at {shown} ({reason}): is it running, and is this its "
-            "JSON-RPC address? `chandlery network status DIR` lists them",
+        raise NoResponseError(
+            f"no node answers at {display_url} ({reason}): is it running, and is this "
+            "its JSON-RPC address? `chandlery network status DIR` lists them",
             reason=reason,
         ) from None
-    answer = _parsed(data, shown, most_bytes, depth)
+    answer = _parse_response(data, display_url, most_bytes, depth)
     if not isinstance(answer, dict) or not answer.keys() & {"result", "error"}:
-        raise NoAnswer(f"{shown} does not speak JSON-RPC")
+        raise NoResponseError(f"{display_url} does not speak JSON-RPC")
     if answer.get("error"):
-        raise RpcAnswerError(method, answer["error"], status, wait_s)
+        raise RpcResponseError(method, answer["error"], status, wait_s)
     return answer.get("result")
 
 
-def _token_for(url: str) -> str | None:
-    is_meant = is_near(url) or url == os.environ.get(VARIABLE)
-    return os.environ.get(TOKEN_VARIABLE) if is_meant else None
+def _auth_token_for(url: str) -> str | None:
+    is_token_target = is_private_host(url) or url == os.environ.get(ENDPOINT_ENV_VAR)
+    return os.environ.get(TOKEN_ENV_VAR) if is_token_target else None
 
 
-def _parsed(data: bytes, shown: str, most_bytes: int, depth: int) -> Any:
-    if len(data) > most_bytes:
-        raise NoAnswer(f"the answer of {shown} is larger than {most_bytes:,} bytes")
+def _parse_response(data: bytes, display_url: str, max_bytes: int, depth: int) -> Any:
+    if len(data) > max_bytes:
+        raise NoResponseError(
+            f"the answer of {display_url} is larger than {max_bytes:,} bytes"
+        )
     try:
-        return parse_json(data, f"the answer of {shown}", depth)
-    except Unreadable as error:
+        return parse_json(data, f"the answer of {display_url}", depth)
+    except UnreadableInputError as error:
         is_page = not data.lstrip().startswith(b"{")
-        hint = f": is {shown} the JSON-RPC address of a node?" if is_page else ""
-        raise NoAnswer(f"{error}{hint}") from None
+        hint = f": is {display_url} the JSON-RPC address of a node?" if is_page else ""
+        raise NoResponseError(f"{error}{hint}") from None

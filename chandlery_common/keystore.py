@@ -1,8 +1,8 @@
 """Reads and writes private keys: v3 keystores, hex keys, account lists, and the PEM key
 that decrypts delivery addresses.
 
-    secret = read_key(path, lambda: spellings("the password as it was typed"))
-    secrets = private_keys(read_json(path), str(path))
+    secret = read_key(path, lambda: candidate_encodings("the password as it was typed"))
+    secrets = parse_private_keys(read_json(path), str(path))
 
 Keystores from any tool can be read (scrypt or PBKDF2), and new ones use scrypt. The
 code uses `cryptography` and pycryptodome directly, because importing eth-keyfile loads
@@ -38,36 +38,43 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from chandlery.common.documents import Unreadable, decode_text, parse_json, read_bytes
-from chandlery.common.passwords import spellings
+from chandlery.common.documents import (
+    UnreadableInputError,
+    decode_text,
+    parse_json,
+    read_bytes,
+)
+from chandlery.common.passwords import candidate_encodings
 
-_KEY = re.compile(r"(?:0[xX])?([0-9a-fA-F]{64})")
-_FIELDS = ("private_key", "privateKey", "secretKey", "key")
-_LISTS = ("private_keys", "accounts")
-_ORDER = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141
-_FORM = 'a list of {"private_key": "0x…"}, a list of keys, or what anvil writes'
+_HEX_KEY_PATTERN = re.compile(r"(?:0[xX])?([0-9a-fA-F]{64})")
+_PRIVATE_KEY_FIELDS = ("private_key", "privateKey", "secretKey", "key")
+_KEY_LIST_FIELDS = ("private_keys", "accounts")
+_CURVE_ORDER = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141
+_EXPECTED_FORMAT_HINT = (
+    'a list of {"private_key": "0x…"}, a list of keys, or what anvil writes'
+)
 
 
-def private_key(text: object, name: str) -> bytes:
+def parse_private_key(text: object, name: str) -> bytes:
     """Parse a hex private key. `name` identifies it in errors. Raises Unreadable."""
-    found = _KEY.fullmatch(text.strip()) if isinstance(text, str) else None
-    if found is None:
-        raise Unreadable(
+    match = _HEX_KEY_PATTERN.fullmatch(text.strip()) if isinstance(text, str) else None
+    if match is None:
+        raise UnreadableInputError(
             f"{name} is not a private key: 64 hexadecimal digits are needed"
         )
-    return checked_key(bytes.fromhex(found[1]), name)
+    return validate_private_key(bytes.fromhex(match[1]), name)
 
 
-def checked_key(secret: bytes, name: str) -> bytes:
+def validate_private_key(secret: bytes, name: str) -> bytes:
     """Return `secret` if it is a valid secp256k1 private key, or raise Unreadable."""
-    if len(secret) != 32 or not 0 < int.from_bytes(secret, "big") < _ORDER:
-        raise Unreadable(
+    if len(secret) != 32 or not 0 < int.from_bytes(secret, "big") < _CURVE_ORDER:
+        raise UnreadableInputError(
             f"{name} is not a private key: the value is outside the valid range"
         )
     return secret
 
 
-def private_keys(document: Any, name: str) -> list[bytes]:
+def parse_private_keys(document: Any, name: str) -> list[bytes]:
     """Return the private keys in a JSON document, in order.
 
     The document is chandlery's accounts.json, a plain list of keys, or a file written
@@ -76,21 +83,25 @@ def private_keys(document: Any, name: str) -> list[bytes]:
     """
     rows = document
     if isinstance(document, dict):
-        rows = next((document[field] for field in _LISTS if document.get(field)), None)
+        rows = next(
+            (document[field] for field in _KEY_LIST_FIELDS if document.get(field)), None
+        )
         if isinstance(rows, dict):  # Ganache maps addresses to keys.
             rows = list(rows.values())
     if not isinstance(rows, list) or not rows:
-        raise Unreadable(f"{name} lists no accounts with private keys: give {_FORM}")
+        raise UnreadableInputError(
+            f"{name} lists no accounts with private keys: give {_EXPECTED_FORMAT_HINT}"
+        )
     return [
-        private_key(_key_in(row), f"{name}: account {number}")
+        parse_private_key(_find_key_field(row), f"{name}: account {number}")
         for number, row in enumerate(rows, 1)
     ]
 
 
-def _key_in(row: object) -> object:
+def _find_key_field(row: object) -> object:
     if not isinstance(row, dict):
         return row
-    return next((row[field] for field in _FIELDS if field in row), None)
+    return next((row[field] for field in _PRIVATE_KEY_FIELDS if field in row), None)
 
 
 MAX_SCRYPT_MEMORY_BYTES = 1 << 30
@@ -102,14 +113,14 @@ MAX_SCRYPT_WORK = 1 << 24
 MIN_SCRYPT_N = 1 << 12
 MAX_PBKDF2_ROUNDS = 10_000_000
 MAX_FILE_BYTES = 64 * 1024
-DERIVED_BYTES = 32
-MAX_DERIVED_BYTES = 128
+DERIVED_KEY_BYTES = 32
+MAX_DERIVED_KEY_BYTES = 128
 SCRYPT_R, SCRYPT_P = 8, 1
 
-Derivation = Callable[[bytes], bytes]
+KeyDerivationFunction = Callable[[bytes], bytes]
 
 
-class KeystoreError(Unreadable):
+class KeystoreError(UnreadableInputError):
     """The file is not a v3 keystore, or the password is wrong."""
 
 
@@ -126,7 +137,7 @@ def read_key(
     """
     text = decode_text(read_bytes(path, MAX_FILE_BYTES, private), str(path))
     if not text.lstrip().startswith(("{", "[")):
-        return private_key(text, str(path))
+        return parse_private_key(text, str(path))
     keystore = parse_json(text, str(path))
     try:
         secret = decrypt(keystore, password())
@@ -134,7 +145,7 @@ def read_key(
         raise KeystoreError(f"{path} cannot be opened: {error}") from None
     # Pad the private key to 32 bytes, because old versions of geth omitted its leading
     # zeros.
-    return checked_key(secret.rjust(32, b"\0"), str(path))
+    return validate_private_key(secret.rjust(32, b"\0"), str(path))
 
 
 def encrypt(secret: bytes, address: bytes, password: str, n: int) -> dict[str, Any]:
@@ -143,14 +154,14 @@ def encrypt(secret: bytes, address: bytes, password: str, n: int) -> dict[str, A
     """
     salt, nonce = secrets.token_bytes(32), secrets.token_bytes(16)
     parameters = {
-        "dklen": DERIVED_BYTES,
+        "dklen": DERIVED_KEY_BYTES,
         "n": n,
         "r": SCRYPT_R,
         "p": SCRYPT_P,
         "salt": salt.hex(),
     }
-    derived = _derivation("scrypt", parameters)(spellings(password)[0])
-    ciphertext = _cipher(derived, nonce, secret)
+    derived = _build_kdf("scrypt", parameters)(candidate_encodings(password)[0])
+    ciphertext = _apply_aes_ctr(derived, nonce, secret)
     return {
         "version": 3,
         "id": str(uuid.uuid4()),
@@ -161,7 +172,7 @@ def encrypt(secret: bytes, address: bytes, password: str, n: int) -> dict[str, A
             "ciphertext": ciphertext.hex(),
             "kdf": "scrypt",
             "kdfparams": parameters,
-            "mac": _mac(derived, ciphertext).hex(),
+            "mac": _compute_mac(derived, ciphertext).hex(),
         },
     }
 
@@ -171,39 +182,44 @@ def decrypt(keystore: object, password: str | Iterable[bytes]) -> bytes:
 
     `password` is either a string or a sequence of byte strings to try in order.
     """
-    fields = _lower_case(keystore)
+    fields = _lower_case_keys(keystore)
     version = fields.get("version")
     if version not in (3, "3"):
-        said = f"version {version}" if isinstance(version, int) else "its version"
-        raise KeystoreError(f"{said} is not 3")
-    crypto = _table(fields, "crypto")
+        version_label = (
+            f"version {version}" if isinstance(version, int) else "its version"
+        )
+        raise KeystoreError(f"{version_label} is not 3")
+    crypto = _read_object_field(fields, "crypto")
     if crypto.get("cipher") != "aes-128-ctr":
         raise KeystoreError("unknown cipher: v3 keystores have aes-128-ctr")
-    derive = _derivation(crypto.get("kdf"), _table(crypto, "kdfparams"))
-    ciphertext, mac = _hex(crypto, "ciphertext"), _hex(crypto, "mac")
-    nonce = _hex(_table(crypto, "cipherparams"), "iv")
+    derive = _build_kdf(crypto.get("kdf"), _read_object_field(crypto, "kdfparams"))
+    ciphertext, mac = (
+        _read_hex_field(crypto, "ciphertext"),
+        _read_hex_field(crypto, "mac"),
+    )
+    nonce = _read_hex_field(_read_object_field(crypto, "cipherparams"), "iv")
     if len(nonce) > 16:
         raise KeystoreError("'iv' is longer than 16 bytes")
-    tried = spellings(password) if isinstance(password, str) else password
-    for spelled in tried:
-        derived = derive(spelled)
-        if hmac.compare_digest(_mac(derived, ciphertext), mac):
-            return _cipher(derived, nonce, ciphertext)
+    tried = candidate_encodings(password) if isinstance(password, str) else password
+    for candidate in tried:
+        derived = derive(candidate)
+        if hmac.compare_digest(_compute_mac(derived, ciphertext), mac):
+            return _apply_aes_ctr(derived, nonce, ciphertext)
     raise KeystoreError("the password is wrong")
 
 
-def _derivation(kdf: object, parameters: dict[str, Any]) -> Derivation:
+def _build_kdf(kdf: object, parameters: dict[str, Any]) -> KeyDerivationFunction:
     """Return the key derivation function, or raise KeystoreError if its parameters are
     invalid or too expensive.
     """
-    salt = _hex(parameters, "salt")
-    length = _whole(parameters, "dklen")
-    if length < DERIVED_BYTES:
+    salt = _read_hex_field(parameters, "salt")
+    length = _read_integer_field(parameters, "dklen")
+    if length < DERIVED_KEY_BYTES:
         raise KeystoreError(f"dklen {length} is too short")
-    if length > MAX_DERIVED_BYTES:
+    if length > MAX_DERIVED_KEY_BYTES:
         raise KeystoreError(f"dklen {length} is too long")
     if kdf == "scrypt":
-        n, r, p = (_whole(parameters, name) for name in ("n", "r", "p"))
+        n, r, p = (_read_integer_field(parameters, name) for name in ("n", "r", "p"))
         if n < 2 or n & (n - 1):
             raise KeystoreError(f"scrypt n={n} is not a power of two")
         if 128 * n * r > MAX_SCRYPT_MEMORY_BYTES:
@@ -216,7 +232,7 @@ def _derivation(kdf: object, parameters: dict[str, Any]) -> Derivation:
             scrypt(password, salt, length, n, r, p)  # type: ignore[arg-type]
         )
     if kdf == "pbkdf2" and parameters.get("prf") == "hmac-sha256":
-        rounds = _whole(parameters, "c")
+        rounds = _read_integer_field(parameters, "c")
         if rounds > MAX_PBKDF2_ROUNDS:
             raise KeystoreError(f"{rounds} rounds of PBKDF2 are too many")
         return lambda password: PBKDF2HMAC(SHA256(), length, salt, rounds).derive(
@@ -227,7 +243,7 @@ def _derivation(kdf: object, parameters: dict[str, Any]) -> Derivation:
     )
 
 
-def _lower_case(table: object) -> dict[str, Any]:
+def _lower_case_keys(table: object) -> dict[str, Any]:
     """Return a keystore's JSON object with all field names in lower case.
 
     This is needed because old wallets wrote "Crypto" instead of "crypto".
@@ -235,19 +251,19 @@ def _lower_case(table: object) -> dict[str, Any]:
     if not isinstance(table, dict):
         raise KeystoreError("it is not a v3 keystore, which is one JSON object")
     return {
-        str(name).lower(): _lower_case(value) if isinstance(value, dict) else value
+        str(name).lower(): _lower_case_keys(value) if isinstance(value, dict) else value
         for name, value in table.items()
     }
 
 
-def _table(fields: dict[str, Any], name: str) -> dict[str, Any]:
-    found = fields.get(name)
-    if not isinstance(found, dict) or not found:
+def _read_object_field(fields: dict[str, Any], name: str) -> dict[str, Any]:
+    table = fields.get(name)
+    if not isinstance(table, dict) or not table:
         raise KeystoreError(f"a v3 keystore needs '{name}', an object")
-    return found
+    return table
 
 
-def _hex(fields: dict[str, Any], name: str) -> bytes:
+def _read_hex_field(fields: dict[str, Any], name: str) -> bytes:
     try:
         return bytes.fromhex(fields[name].removeprefix("0x").removeprefix("0X"))
     except (KeyError, AttributeError, ValueError):
@@ -256,29 +272,29 @@ def _hex(fields: dict[str, Any], name: str) -> bytes:
         ) from None
 
 
-def _whole(fields: dict[str, Any], name: str) -> int:
+def _read_integer_field(fields: dict[str, Any], name: str) -> int:
     """Read a positive integer, which some tools write as a float or a string."""
     try:
-        found = int(fields[name])
+        number = int(fields[name])
     except (KeyError, TypeError, ValueError, OverflowError):
-        found = 0
-    if found < 1:
+        number = 0
+    if number < 1:
         raise KeystoreError(f"a v3 keystore needs '{name}', a whole number above 0")
-    return found
+    return number
 
 
-def _mac(derived: bytes, ciphertext: bytes) -> bytes:
+def _compute_mac(derived: bytes, ciphertext: bytes) -> bytes:
     data = derived[16:32] + ciphertext
     return bytes(keccak.new(digest_bits=256, data=data).digest())
 
 
-def _cipher(derived: bytes, nonce: bytes, data: bytes) -> bytes:
+def _apply_aes_ctr(derived: bytes, nonce: bytes, data: bytes) -> bytes:
     return (
         Cipher(AES(derived[:16]), CTR(nonce.rjust(16, b"\0"))).encryptor().update(data)
     )
 
 
-def delivery_key(path: Path, private: bool = True) -> ec.EllipticCurvePrivateKey:
+def load_delivery_key(path: Path, private: bool = True) -> ec.EllipticCurvePrivateKey:
     """Load the shop's P-256 private key, which decrypts customers' delivery addresses.
 
     If the file is missing, a new key is saved there, readable only by its owner. The
@@ -288,23 +304,23 @@ def delivery_key(path: Path, private: bool = True) -> ec.EllipticCurvePrivateKey
     Raises Exposed if `private` is true and other users can access the file.
     """
     if not path.exists():
-        made = ec.generate_private_key(ec.SECP256R1())
-        pem = made.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        new_key = ec.generate_private_key(ec.SECP256R1())
+        pem = new_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
         # Never overwrite a key that another process has just created.
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
         with os.fdopen(os.open(path, flags, 0o600), "wb") as file:
             file.write(pem)
-        return made
+        return new_key
     pem = decode_text(read_bytes(path, private=private), str(path)).strip().encode()
     try:
         key = load_pem_private_key(pem, password=None)
     except (ValueError, TypeError):
         key = None
     if not isinstance(key, ec.EllipticCurvePrivateKey) or key.curve.name != "secp256r1":
-        raise Unreadable(f"{path} holds no P-256 private key in PEM")
+        raise UnreadableInputError(f"{path} holds no P-256 private key in PEM")
     return key
 
 
-def public_bytes(key: ec.EllipticCurvePublicKey) -> bytes:
+def public_key_bytes(key: ec.EllipticCurvePublicKey) -> bytes:
     """Serialize a shop's public key as an uncompressed point of 65 bytes."""
     return key.public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)

@@ -1,7 +1,7 @@
 """Log file rotation: reopening on SIGHUP, and a size limit.
 
-A program whose output goes to a file calls `reopen_on_hangup` to support logrotate. A
-supervisor calls `limit` periodically on the logs of its children.
+A program whose output goes to a file calls `reopen_on_sighup` to support logrotate. A
+supervisor calls `rotate_if_too_large` periodically on the logs of its children.
 """
 
 import fcntl
@@ -13,14 +13,14 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-MAX_BYTES = 64 << 20
+MAX_LOG_BYTES = 64 << 20
 """Size at which a log is rotated. One previous log is kept."""
-STREAMS = (1, 2)
+OUTPUT_FDS = (1, 2)
 F_GETPATH = 50
 """The fcntl(2) command that returns a file descriptor's path on macOS."""
 
 
-def reopen_on_hangup() -> None:
+def reopen_on_sighup() -> None:
     """Install a SIGHUP handler that reopens the process's log files, for use with
     logrotate.
 
@@ -28,12 +28,12 @@ def reopen_on_hangup() -> None:
     no log files, a process with a terminal still exits on SIGHUP. A process with
     neither log files nor a terminal ignores SIGHUP.
     """
-    named = {file: path for file in STREAMS if (path := _path_of(file))}
-    if named or not _has_terminal():
-        signal.signal(signal.SIGHUP, lambda *_: _reopen(named))
+    paths_by_fd = {file: path for file in OUTPUT_FDS if (path := _path_of_fd(file))}
+    if paths_by_fd or not _has_terminal():
+        signal.signal(signal.SIGHUP, lambda *_: _reopen_logs(paths_by_fd))
 
 
-def limit(path: Path, max_bytes: int) -> None:
+def rotate_if_too_large(path: Path, max_bytes: int) -> None:
     """If a log exceeds `max_bytes`, copy it to `NAME.1` and truncate it.
 
     The writer must have opened the log in append mode. Lines written during the copy
@@ -54,19 +54,19 @@ def _has_terminal() -> bool:
     return True
 
 
-def _path_of(file: int) -> Path | None:
+def _path_of_fd(file: int) -> Path | None:
     """Return the path of a file descriptor, or None if it is not a regular file."""
     with suppress(OSError):
         if stat.S_ISREG(os.fstat(file).st_mode):
             if sys.platform == "darwin":
-                found = fcntl.fcntl(file, F_GETPATH, bytes(1_024))
-                return Path(os.fsdecode(found.rstrip(b"\0")))
+                path_buffer = fcntl.fcntl(file, F_GETPATH, bytes(1_024))
+                return Path(os.fsdecode(path_buffer.rstrip(b"\0")))
             return Path(os.readlink(f"/proc/self/fd/{file}"))
     return None
 
 
-def _reopen(named: dict[int, Path]) -> None:
-    for file, path in named.items():
+def _reopen_logs(paths_by_fd: dict[int, Path]) -> None:
+    for file, path in paths_by_fd.items():
         # If the log file cannot be reopened, for example because its directory was
         # deleted, keep writing to the old file.
         with suppress(OSError):

@@ -2,7 +2,7 @@
 
     url = rpc_url(arguments.rpc, arguments.node)
 
-The URL of a directory includes the node's token, so show it only with `shown_url`.
+The URL of a directory includes the node's token, so show it only with `redact_url`.
 """
 
 import os
@@ -10,50 +10,50 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote
 
-from chandlery.common.commands import CommandError, Exit
-from chandlery.common.documents import Unreadable, read_toml
-from chandlery.common.endpoints import VARIABLE, endpoint_url, url_here
+from chandlery.common.commands import CommandError, ExitCode
+from chandlery.common.documents import UnreadableInputError, read_toml
+from chandlery.common.endpoints import ENDPOINT_ENV_VAR, local_url, parse_endpoint_url
 from chandlery.common.jsonrpc import call
 from chandlery.common.ports import LOOPBACK
-from chandlery.common.settings import Fields
-from chandlery.common.showing import shown_url
+from chandlery.common.settings import FieldReader
+from chandlery.common.showing import redact_url
 
 DEFAULT_PORT = 8545
-DEFAULT_URL = url_here(LOOPBACK, DEFAULT_PORT)
+DEFAULT_URL = local_url(LOOPBACK, DEFAULT_PORT)
 NODE_HELP = "a node's JSON-RPC URL, or the directory of a node or local network"
-URL_HELP = f"{NODE_HELP} (default: {VARIABLE}, or {DEFAULT_URL})"
+URL_HELP = f"{NODE_HELP} (default: {ENDPOINT_ENV_VAR}, or {DEFAULT_URL})"
 PROBE_TIMEOUT_S = 2.0
 
 
-def named_node(text: str | None, own: Path | None = None) -> str:
+def select_node(text: str | None, own: Path | None = None) -> str:
     """Return the first that exists of the user's argument, CHANDLERY_ENDPOINT, the
     directory `own` of the node that the command acts for, and the default URL.
     """
     if text is not None:
         return text
-    default = str(own) if own is not None and is_node(own) else DEFAULT_URL
-    return os.environ.get(VARIABLE) or default
+    default = str(own) if own is not None and is_node_directory(own) else DEFAULT_URL
+    return os.environ.get(ENDPOINT_ENV_VAR) or default
 
 
 def rpc_url(text: str | None, own: Path | None = None) -> str:
-    """Return the URL of the node that `named_node` selects. A network's directory
+    """Return the URL of the node that `select_node` selects. A network's directory
     stands for its node with the most blocks. Raises CommandError or Unreadable.
     """
-    text = named_node(text, own)
-    folder = folder_of(text)
+    text = select_node(text, own)
+    folder = directory_argument(text)
     if folder is None:
-        return endpoint_url(text)
-    if is_node(folder):
+        return parse_endpoint_url(text)
+    if is_node_directory(folder):
         return configured_url(folder)
-    nodes = sorted(filter(is_node, folder.glob("node[0-9]*")))
+    nodes = sorted(filter(is_node_directory, folder.glob("node[0-9]*")))
     if not nodes:
         raise CommandError(f"{folder} is not the directory of a node or local network")
-    return configured_url(max(nodes, key=_height))
+    return configured_url(max(nodes, key=_query_height))
 
 
-def _height(node: Path) -> int:
+def _query_height(node: Path) -> int:
     """Return a node's height, or -1 if it is damaged or does not respond."""
-    with suppress(CommandError, Unreadable):
+    with suppress(CommandError, UnreadableInputError):
         url = configured_url(node)
         return int(call(url, "eth_blockNumber", timeout_s=PROBE_TIMEOUT_S), 16)
     return -1
@@ -62,10 +62,12 @@ def _height(node: Path) -> int:
 def configured_url(node: Path) -> str:
     """Return the URL of the private port in a node's node.toml. Raises Unreadable."""
     path = node / "node.toml"
-    rpc = Fields(read_toml(path).get("rpc", {}), f"{path}: rpc")
-    url = url_here(rpc.text("host", ""), rpc.integer("port", DEFAULT_PORT, 1, 65_535))
+    rpc = FieldReader(read_toml(path).get("rpc", {}), f"{path}: rpc")
+    url = local_url(
+        rpc.text("host", ""), rpc.read_integer("port", DEFAULT_PORT, 1, 65_535)
+    )
     # A node that was started with the variable has no token in its file.
-    secret = rpc.take("token", "") or os.environ.get("CHANDLERY_RPC_TOKEN", "")
+    secret = rpc.read_raw("token", "") or os.environ.get("CHANDLERY_RPC_TOKEN", "")
     token = quote(str(secret), safe="")
     return url.replace("://", f"://token:{token}@") if token else url
 
@@ -78,13 +80,14 @@ def check_genesis(url: str, genesis_hash: str, owner: Path) -> None:
     block = call(url, "eth_getBlockByNumber", "0x0", False)
     if not isinstance(block, dict) or block.get("hash") != genesis_hash:
         raise CommandError(
-            f"{shown_url(url)} serves another chain than that of {owner} (genesis "
-            f"{genesis_hash}), so nothing was signed; check --rpc and {VARIABLE}",
-            Exit.REFUSED_FOR_SAFETY,
+            f"{redact_url(url)} serves another chain than that of {owner} (genesis "
+            f"{genesis_hash}), so nothing was signed; check --rpc and "
+            f"{ENDPOINT_ENV_VAR}",
+            ExitCode.REFUSED_FOR_SAFETY,
         )
 
 
-def folder_of(text: str) -> Path | None:
+def directory_argument(text: str) -> Path | None:
     """Return the directory that an argument names, or None if it is a URL.
 
     Raises CommandError if it looks like a path but no such directory exists.
@@ -98,6 +101,6 @@ def folder_of(text: str) -> Path | None:
     return None
 
 
-def is_node(folder: Path) -> bool:
+def is_node_directory(folder: Path) -> bool:
     """Return whether a directory holds a single node, as opposed to a local network."""
     return (folder / "node.toml").exists()

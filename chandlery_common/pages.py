@@ -1,6 +1,6 @@
 """Serves the static files of chandlery's web front ends, such as the storefront.
 
-    files = published_page("shop")
+    files = load_static_files("shop")
     return file_response(request, files["index.html"], {"Cache-Control": "no-cache"})
 
 Each front end registers an entry point in the group `chandlery.pages`. The entry point
@@ -26,8 +26,8 @@ from pathlib import Path
 
 from aiohttp import web
 
-GROUP = "chandlery.pages"
-TYPES = {
+ENTRY_POINT_GROUP = "chandlery.pages"
+CONTENT_TYPES = {
     ".html": "text/html",
     ".css": "text/css",
     ".js": "text/javascript",
@@ -46,7 +46,7 @@ SECURITY = {
 
 
 @dataclass(frozen=True, slots=True)
-class File:
+class StaticFile:
     """One static file."""
 
     body: bytes
@@ -59,69 +59,75 @@ class File:
     packed: bytes = b""
     """The gzip-compressed body."""
 
-    def answer(self, accepted: str) -> tuple[bytes, dict[str, str]]:
+    def body_and_headers(self, accepted: str) -> tuple[bytes, dict[str, str]]:
         """Return the body and headers for the given Accept-Encoding header."""
         if not self.packed or "gzip" not in accepted:
             return self.body, {"Vary": "Accept-Encoding"}
         return self.packed, {"Vary": "Accept-Encoding", "Content-Encoding": "gzip"}
 
-    def is_known(self, tags: str) -> bool:
+    def matches_etag(self, tags: str) -> bool:
         """Return True if the If-None-Match header `tags` matches this file."""
         return self.etag in tags or tags.strip() == "*"
 
 
 @cache
-def published_page(name: str) -> Mapping[str, File]:
+def load_static_files(name: str) -> Mapping[str, StaticFile]:
     """Return the static files of the web front end called `name`, keyed by their
     relative paths.
     """
-    (entry,) = entry_points(group=GROUP, name=name)
+    (entry,) = entry_points(group=ENTRY_POINT_GROUP, name=name)
     folder, files = entry.load()(), {}
     for path in sorted(folder.rglob("*")):
-        if path.suffix in TYPES:
+        if path.suffix in CONTENT_TYPES:
             body, policy = path.read_bytes(), ""
-            place = path.relative_to(folder).as_posix()
-            if place == "index.html":
+            relative_path = path.relative_to(folder).as_posix()
+            if relative_path == "index.html":
                 page = InlinedPage(folder)
-                body, policy = page.text.encode(), page.policy
+                body, policy = page.text.encode(), page.content_security_policy
             etag = hashlib.sha256(body).hexdigest()[:32]
             packed = gzip.compress(body, mtime=0)
-            files[place] = File(body, TYPES[path.suffix], etag, policy, packed)
+            files[relative_path] = StaticFile(
+                body, CONTENT_TYPES[path.suffix], etag, policy, packed
+            )
     return files
 
 
 def file_response(
-    request: web.Request, file: File, headers: Mapping[str, str]
+    request: web.Request, file: StaticFile, headers: Mapping[str, str]
 ) -> web.Response:
     """Respond with the file, or with 304 if the client's copy is current."""
-    if file.is_known(request.headers.get("If-None-Match", "")):
+    if file.matches_etag(request.headers.get("If-None-Match", "")):
         response = web.Response(status=304, headers=headers)
     else:
-        body, more = file.answer(request.headers.get("Accept-Encoding", ""))
+        body, extra_headers = file.body_and_headers(
+            request.headers.get("Accept-Encoding", "")
+        )
         response = web.Response(
             body=body,
             content_type=file.content_type,
             charset="utf-8",
-            headers={**headers, **more},
+            headers={**headers, **extra_headers},
         )
     response.etag = file.etag
     return response
 
 
-STYLE = re.compile(r'<link rel="stylesheet" href="static/([^"]+)" />')
-SCRIPT = re.compile(r'<script type="module" src="static/([^"]+)"></script>')
-IMPORT = re.compile(
+STYLESHEET_TAG_PATTERN = re.compile(r'<link rel="stylesheet" href="static/([^"]+)" />')
+SCRIPT_TAG_PATTERN = re.compile(r'<script type="module" src="static/([^"]+)"></script>')
+IMPORT_PATTERN = re.compile(
     r'^import (?:\* as (\w+)|(\w+)|\{([^}]*)\}) from "([^"]+)";$', re.MULTILINE
 )
-EXPORTED = re.compile(
+EXPORT_PATTERN = re.compile(
     r"^export (?=(?:async function|function|class|const) (\w+))", re.MULTILINE
 )
-LISTED = re.compile(r"^export \{([^}]*)\};$", re.MULTILINE)
-COMMENT = re.compile(r"^\s*(?://.*|/\*(?!!)(?:(?!\*/)[\s\S])*\*/) *\n", re.MULTILINE)
+EXPORT_LIST_PATTERN = re.compile(r"^export \{([^}]*)\};$", re.MULTILINE)
+COMMENT_PATTERN = re.compile(
+    r"^\s*(?://.*|/\*(?!!)(?:(?!\*/)[\s\S])*\*/) *\n", re.MULTILINE
+)
 """Matches JavaScript comments that fill whole lines, except licence comments (`/*!`).
 """
-LEFT = re.compile(r"^(?:import|export)\b.*", re.MULTILINE)
-DEFAULT = "export default "
+LEFTOVER_IMPORT_EXPORT_PATTERN = re.compile(r"^(?:import|export)\b.*", re.MULTILINE)
+DEFAULT_EXPORT_PREFIX = "export default "
 
 
 class InlinedPage:
@@ -134,18 +140,22 @@ class InlinedPage:
     def __init__(self, folder: Path) -> None:
         static = folder / "static"
         page = (folder / "index.html").read_text()
-        (sheet,), (first,) = STYLE.findall(page), SCRIPT.findall(page)
-        style, script = (static / sheet).read_text(), one_script(static, first)
-        self.policy = (
-            f"script-src 'self' {_hash(script)}; style-src 'self' {_hash(style)}"
+        (stylesheet,), (first,) = (
+            STYLESHEET_TAG_PATTERN.findall(page),
+            SCRIPT_TAG_PATTERN.findall(page),
         )
-        page = STYLE.sub(lambda _: f"<style>{style}</style>", page)
-        self.text = SCRIPT.sub(
+        style, script = (static / stylesheet).read_text(), bundle_modules(static, first)
+        self.content_security_policy = (
+            f"script-src 'self' {_csp_hash(script)}; style-src 'self' "
+            f"{_csp_hash(style)}"
+        )
+        page = STYLESHEET_TAG_PATTERN.sub(lambda _: f"<style>{style}</style>", page)
+        self.text = SCRIPT_TAG_PATTERN.sub(
             lambda _: f'<script type="module">{script}</script>', page
         )
 
 
-def one_script(static: Traversable, first: str) -> str:
+def bundle_modules(static: Traversable, first: str) -> str:
     """Bundle a JavaScript module and its dependencies into one script.
 
     The parameter `first` is the entry module's file name. The script stores each
@@ -157,9 +167,9 @@ def one_script(static: Traversable, first: str) -> str:
         if name in parts:
             return
         source = (static / name).read_text(encoding="utf-8")
-        for match in IMPORT.finditer(source):
-            add(_place(name, match[4]))
-        parts[name] = _as_function(name, source)
+        for match in IMPORT_PATTERN.finditer(source):
+            add(_resolve_import_path(name, match[4]))
+        parts[name] = _wrap_module_in_function(name, source)
 
     add(first)
     script = "const modules = {};\n" + "\n".join(parts.values())
@@ -170,38 +180,49 @@ def one_script(static: Traversable, first: str) -> str:
     return script
 
 
-def _hash(text: str) -> str:
+def _csp_hash(text: str) -> str:
     digest = base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()
     return f"'sha256-{digest}'"
 
 
-def _place(name: str, target: str) -> str:
+def _resolve_import_path(name: str, target: str) -> str:
     return posixpath.normpath(posixpath.join(posixpath.dirname(name), target))
 
 
-def _as_function(name: str, source: str) -> str:
+def _wrap_module_in_function(name: str, source: str) -> str:
     def imported(match: re.Match[str]) -> str:
-        all_of_it, whole, parts, target = match.groups()
-        parts = f"default: {whole}" if whole else _renamed(parts or "")
-        wanted = all_of_it or f"{{ {parts} }}"
-        return f"const {wanted} = modules[{json.dumps(_place(name, target))}];"
+        namespace, default_name, parts, target = match.groups()
+        parts = (
+            f"default: {default_name}"
+            if default_name
+            else _to_destructuring(parts or "")
+        )
+        binding = namespace or f"{{ {parts} }}"
+        return (
+            f"const {binding} = "
+            f"modules[{json.dumps(_resolve_import_path(name, target))}];"
+        )
 
-    names = EXPORTED.findall(source)
-    names += [part for listed in LISTED.findall(source) for part in _parts(listed)]
-    if DEFAULT in source:
+    names = EXPORT_PATTERN.findall(source)
+    names += [
+        part
+        for listed in EXPORT_LIST_PATTERN.findall(source)
+        for part in _split_import_list(listed)
+    ]
+    if DEFAULT_EXPORT_PREFIX in source:
         names.append("default: whole")
-    source = IMPORT.sub(imported, COMMENT.sub("", source))
-    source = LISTED.sub("", EXPORTED.sub("", source))
-    source = source.replace(DEFAULT, "const whole = ")
-    if left := LEFT.search(source):
+    source = IMPORT_PATTERN.sub(imported, COMMENT_PATTERN.sub("", source))
+    source = EXPORT_LIST_PATTERN.sub("", EXPORT_PATTERN.sub("", source))
+    source = source.replace(DEFAULT_EXPORT_PREFIX, "const whole = ")
+    if left := LEFTOVER_IMPORT_EXPORT_PATTERN.search(source):
         raise ValueError(f"{name}: the bundler does not support `{left[0]}`")
     end = f"return {{ {', '.join(names)} }};"
     return f"modules[{json.dumps(name)}] = (() => {{\n{source}\n{end}\n}})();"
 
 
-def _parts(listed: str) -> list[str]:
-    return [part.strip() for part in listed.split(",") if part.strip()]
+def _split_import_list(name_list: str) -> list[str]:
+    return [part.strip() for part in name_list.split(",") if part.strip()]
 
 
-def _renamed(parts: str) -> str:
-    return ", ".join(part.replace(" as ", ": ") for part in _parts(parts))
+def _to_destructuring(parts: str) -> str:
+    return ", ".join(part.replace(" as ", ": ") for part in _split_import_list(parts))

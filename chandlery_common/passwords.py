@@ -15,35 +15,35 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
-from chandlery.common.documents import Unreadable, decode_text, read_bytes
+from chandlery.common.documents import UnreadableInputError, decode_text, read_bytes
 
-VARIABLE = "CHANDLERY_PASSWORD"
-MAX_BYTES = 64 * 1024
-FORMS: tuple[Literal["NFC", "NFKC", "NFD"], ...] = ("NFC", "NFKC", "NFD")
+PASSWORD_ENV_VAR = "CHANDLERY_PASSWORD"
+MAX_PASSWORD_FILE_BYTES = 64 * 1024
+NORMALIZATION_FORMS: tuple[Literal["NFC", "NFKC", "NFD"], ...] = ("NFC", "NFKC", "NFD")
 # This error handler preserves bytes that the system could not decode.
-_AS_IT_WAS = "surrogateescape"
+_ENCODING_ERROR_HANDLER = "surrogateescape"
 
 
-def spellings(text: str) -> list[bytes]:
+def candidate_encodings(text: str) -> list[bytes]:
     """Return the possible encodings of a password, starting with the typed form."""
     if text.isascii():
         return [text.encode()]
-    forms = [text, *(unicodedata.normalize(form, text) for form in FORMS)]
+    forms = [text, *(unicodedata.normalize(form, text) for form in NORMALIZATION_FORMS)]
     try:
-        found = [form.encode(errors=_AS_IT_WAS) for form in forms]
+        candidates = [form.encode(errors=_ENCODING_ERROR_HANDLER) for form in forms]
     except UnicodeEncodeError:
-        raise Unreadable("the password is not valid Unicode text") from None
+        raise UnreadableInputError("the password is not valid Unicode text") from None
     with suppress(UnicodeEncodeError):
-        found.append(forms[1].encode("latin-1"))
-    return list(dict.fromkeys(found))
+        candidates.append(forms[1].encode("latin-1"))
+    return list(dict.fromkeys(candidates))
 
 
 def from_environment() -> list[bytes] | None:
     """Return the candidate byte encodings of the password in the environment variable
     CHANDLERY_PASSWORD, or None if the variable is not set.
     """
-    text = os.environ.get(VARIABLE)
-    return None if text is None else spellings(text)
+    text = os.environ.get(PASSWORD_ENV_VAR)
+    return None if text is None else candidate_encodings(text)
 
 
 def from_file(path: Path) -> list[bytes]:
@@ -56,19 +56,23 @@ def from_file(path: Path) -> list[bytes]:
 
     Raises Unreadable if the file cannot be read or if other users can access it.
     """
-    data = read_bytes(path, MAX_BYTES, private=True)
+    data = read_bytes(path, MAX_PASSWORD_FILE_BYTES, private=True)
     try:
         text = decode_text(data, str(path))
-    except Unreadable:
+    except UnreadableInputError:
         if b"\0" in data:
             raise
-        text = data.decode("cp1252", errors=_AS_IT_WAS)
+        text = data.decode("cp1252", errors=_ENCODING_ERROR_HANDLER)
     text = text.rstrip("\r\n")
-    found = [*spellings(text), data.rstrip(b"\r\n"), *spellings(text.strip())]
-    return list(dict.fromkeys(found))
+    candidates = [
+        *candidate_encodings(text),
+        data.rstrip(b"\r\n"),
+        *candidate_encodings(text.strip()),
+    ]
+    return list(dict.fromkeys(candidates))
 
 
-def ask(prompt: str) -> str:
+def prompt_password(prompt: str) -> str:
     """Prompt for a password without echo. Raises Unreadable if there is no input."""
     try:
         with warnings.catch_warnings():
@@ -77,10 +81,10 @@ def ask(prompt: str) -> str:
             warnings.simplefilter("ignore", getpass.GetPassWarning)
             return getpass.getpass(prompt)
     except (EOFError, OSError):
-        raise Unreadable(
-            f"no password: there is no terminal to ask on; set {VARIABLE}"
+        raise UnreadableInputError(
+            f"no password: there is no terminal to ask on; set {PASSWORD_ENV_VAR}"
         ) from None
     except UnicodeDecodeError:
-        raise Unreadable(
-            f"the password is not in the terminal's encoding; set {VARIABLE}"
+        raise UnreadableInputError(
+            f"the password is not in the terminal's encoding; set {PASSWORD_ENV_VAR}"
         ) from None

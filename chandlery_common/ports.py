@@ -11,11 +11,11 @@ import socket
 from pathlib import Path
 
 LOOPBACK = "127.0.0.1"
-EVERYWHERE = ("0.0.0.0", "::", "")
+WILDCARD_HOSTS = ("0.0.0.0", "::", "")
 """Wildcard hosts. Each of them means all IPv4 and IPv6 addresses of this machine."""
 FIRST_PORT = 10_000
-ATTEMPTS = 50
-OUTGOING_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
+MAX_BIND_ATTEMPTS = 50
+EPHEMERAL_RANGE_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
 def free_ports(count: int, host: str = LOOPBACK) -> list[int]:
@@ -25,23 +25,23 @@ def free_ports(count: int, host: str = LOOPBACK) -> list[int]:
     ports lie below the kernel's ephemeral range, so an outgoing connection cannot take
     one before its server starts listening.
     """
-    found = []
+    ports = []
     for _ in range(count):
-        with _bound(host) as holder:
+        with _bind_free_port(host) as holder:
             _leave_in_time_wait(holder)
-            found.append(holder.getsockname()[1])
-    return found
+            ports.append(holder.getsockname()[1])
+    return ports
 
 
-def is_taken(host: str, port: int) -> bool:
+def is_port_in_use(host: str, port: int) -> bool:
     """Return True if the address is already in use."""
-    error = refusal_of(host, port)
+    error = probe_bind_error(host, port)
     return error is not None and error.errno == errno.EADDRINUSE
 
 
-def refusal_of(host: str, port: int) -> OSError | None:
+def probe_bind_error(host: str, port: int) -> OSError | None:
     """Try to bind the address, and return the error, or None if binding works."""
-    with socket.socket(family_of(host)) as holder:
+    with socket.socket(address_family(host)) as holder:
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             holder.bind((host, port))
@@ -50,12 +50,12 @@ def refusal_of(host: str, port: int) -> OSError | None:
     return None
 
 
-def family_of(host: str) -> socket.AddressFamily:
+def address_family(host: str) -> socket.AddressFamily:
     """Return AF_INET6 for an IPv6 address, and AF_INET for anything else."""
     return socket.AF_INET6 if ":" in host else socket.AF_INET
 
 
-def listen_everywhere(port: int, backlog: int) -> socket.socket:
+def listen_dual_stack(port: int, backlog: int) -> socket.socket:
     """Return a socket that listens on all IPv4 and IPv6 addresses. Raises OSError."""
     if socket.has_dualstack_ipv6():
         try:
@@ -73,7 +73,7 @@ def listen_everywhere(port: int, backlog: int) -> socket.socket:
     return socket.create_server(("", port), backlog=backlog)
 
 
-def why_taken(error: OSError) -> str:
+def describe_bind_error(error: OSError) -> str:
     """Return a short description of a socket bind error, such as "address already in
     use".
 
@@ -84,7 +84,7 @@ def why_taken(error: OSError) -> str:
     return str(error.strerror or error)
 
 
-def remedy(error: OSError, if_taken: str) -> str:
+def bind_error_advice(error: OSError, if_taken: str) -> str:
     """Return advice for a bind error. `if_taken` is the advice for the usual case, in
     which another program uses the port.
     """
@@ -96,9 +96,9 @@ def remedy(error: OSError, if_taken: str) -> str:
     return if_taken
 
 
-def _bound(host: str) -> socket.socket:
-    last, family = _first_outgoing_port() - 1, family_of(host)
-    for _ in range(ATTEMPTS if last > FIRST_PORT else 0):
+def _bind_free_port(host: str) -> socket.socket:
+    last, family = _first_ephemeral_port() - 1, address_family(host)
+    for _ in range(MAX_BIND_ATTEMPTS if last > FIRST_PORT else 0):
         holder = socket.socket(family, socket.SOCK_STREAM)
         try:
             holder.bind((host, random.randint(FIRST_PORT, last)))
@@ -123,17 +123,17 @@ def _leave_in_time_wait(holder: socket.socket) -> None:
     """
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     holder.listen(1)
-    with socket.create_connection(holder.getsockname()) as far:
+    with socket.create_connection(holder.getsockname()) as client:
         holder.accept()[0].close()
         # Wait until the server side of the connection has closed, and only then close
         # the client side. The side that closes first enters TIME_WAIT. That must be the
         # server side, because it uses the port to be reserved.
-        far.recv(1)
+        client.recv(1)
 
 
-def _first_outgoing_port() -> int:
+def _first_ephemeral_port() -> int:
     """Return the first port of the kernel's ephemeral range, or 0 if unknown."""
     try:
-        return int(OUTGOING_RANGE.read_text().split()[0])
+        return int(EPHEMERAL_RANGE_FILE.read_text().split()[0])
     except (OSError, ValueError, IndexError):
         return 0

@@ -10,9 +10,10 @@ responses stop. Second, a TCP stream cannot lose bytes, so packet loss is simula
 adding the delay of a retransmission. Benchmark results are therefore labelled "relay",
 and are compared with a baseline that also uses the relay.
 
-Each direction can also have a fixed one-way delay (`way_s`). The delay applies to all
-data, and a new connection waits one round trip before it forwards anything. The relay
-does not model TCP slow start or congestion control, but the module `wires` does.
+Each direction can also have a fixed one-way delay (`one_way_delay_s`). The delay
+applies to all data, and a new connection waits one round trip before it forwards
+anything. The relay does not model TCP slow start or congestion control, but the module
+`wires` does.
 
 Source: RFC 6298 (the retransmission timeout has a minimum and doubles with each loss).
 """
@@ -30,11 +31,11 @@ from chandlery.common.ports import LOOPBACK
 CHUNK_BYTES = 1 << 14
 # Maximum number of data chunks queued per connection and direction. When the queue is
 # full, the relay stops reading from the sender.
-WAITING_CHUNKS_MAX = 256
-RETRANSMISSION_S = 0.2
-RETRANSMISSIONS_MAX = 6
+MAX_QUEUED_CHUNKS = 256
+RETRANSMISSION_TIMEOUT_S = 0.2
+MAX_RETRANSMISSIONS = 6
 CONNECT_TIMEOUT_S = 5.0
-BACKLOG = 1024
+LISTEN_BACKLOG = 1024
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -50,72 +51,74 @@ class LinkConditions:
     loss_share: float = 0.0
 
 
-FAIR = LinkConditions()
-Find = Callable[[int], "tuple[str, int] | None"]
-Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+HEALTHY_LINK = LinkConditions()
+ServerLookup = Callable[[int], "tuple[str, int] | None"]
+StreamPair = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
-class Direction:
+class LinkDirection:
     """The simulated delay and faults in one direction of a network link. They apply to
     all connections over that link.
     """
 
     def __init__(self, seed: str) -> None:
         self._random = random.Random(seed)
-        self._weather = FAIR
-        self._open = asyncio.Event()
-        self._open.set()
-        self.way_s = 0.0
+        self._conditions = HEALTHY_LINK
+        self._unpartitioned = asyncio.Event()
+        self._unpartitioned.set()
+        self.one_way_delay_s = 0.0
         self.bytes = 0
 
     @property
-    def weather(self) -> LinkConditions:
+    def conditions(self) -> LinkConditions:
         """The faults (partition, delay and packet loss) currently injected in this
         direction of the link.
         """
-        return self._weather
+        return self._conditions
 
-    @weather.setter
-    def weather(self, weather: LinkConditions) -> None:
-        self._weather = weather
+    @conditions.setter
+    def conditions(self, weather: LinkConditions) -> None:
+        self._conditions = weather
         if weather.cut:
-            self._open.clear()
+            self._unpartitioned.clear()
         else:
-            self._open.set()
+            self._unpartitioned.set()
 
     @property
-    def least_s(self) -> float:
+    def min_delay_s(self) -> float:
         """The one-way delay in seconds of a packet that is not lost."""
-        return self.way_s + self._weather.delay_s
+        return self.one_way_delay_s + self._conditions.delay_s
 
-    async def passable(self) -> None:
+    async def wait_until_healed(self) -> None:
         """Wait until this direction of the link is no longer partitioned."""
-        await self._open.wait()
+        await self._unpartitioned.wait()
 
-    def drops(self) -> bool:
+    def should_drop_packet(self) -> bool:
         """Decide at random whether the next packet is lost. During a partition, every
         packet is lost.
         """
-        return self._weather.cut or self._random.random() < self._weather.loss_share
+        return (
+            self._conditions.cut or self._random.random() < self._conditions.loss_share
+        )
 
-    def held_s(self) -> float:
+    def next_packet_delay_s(self) -> float:
         """Return the delay of the next packet, including any retransmissions."""
-        held_s, timer_s = self.least_s, RETRANSMISSION_S
-        for _ in range(RETRANSMISSIONS_MAX):
-            if self._random.random() >= self._weather.loss_share:
+        held_s, timer_s = self.min_delay_s, RETRANSMISSION_TIMEOUT_S
+        for _ in range(MAX_RETRANSMISSIONS):
+            if self._random.random() >= self._conditions.loss_share:
                 break
             held_s += timer_s
             timer_s *= 2
         return held_s
 
 
-class Connections:
+class TcpServer:
     """A TCP server that runs one task per connection, and closes the connection when
     its task ends.
     """
 
-    def __init__(self, serve: Callable[[Streams], Awaitable[None]]) -> None:
-        self._serve = serve
+    def __init__(self, serve: Callable[[StreamPair], Awaitable[None]]) -> None:
+        self._handler = serve
         self._server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -127,22 +130,22 @@ class Connections:
 
     async def start(self, listener: socket.socket | None = None) -> None:
         """Listen on `listener`, or by default on a free loopback port."""
-        where: dict[str, Any] = {"host": LOOPBACK, "port": 0}
+        listen_args: dict[str, Any] = {"host": LOOPBACK, "port": 0}
         if listener is not None:
-            where = {"sock": listener}
+            listen_args = {"sock": listener}
         self._server = await asyncio.start_server(
-            self._accept, backlog=BACKLOG, **where
+            self._accept, backlog=LISTEN_BACKLOG, **listen_args
         )
 
     async def stop(self) -> None:
         """Close every connection and stop listening."""
         if self._server is not None:
             self._server.close()
-        await asyncio.gather(*self.drop(), return_exceptions=True)
+        await asyncio.gather(*self.abort_connections(), return_exceptions=True)
         if self._server is not None:
             await self._server.wait_closed()
 
-    def drop(self) -> "list[asyncio.Task[None]]":
+    def abort_connections(self) -> "list[asyncio.Task[None]]":
         """Abort every connection, discarding data in transit. Return the cancelled
         asyncio tasks that were serving the connections.
         """
@@ -154,24 +157,26 @@ class Connections:
     def _accept(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        task = asyncio.get_running_loop().create_task(self._attend((reader, writer)))
+        task = asyncio.get_running_loop().create_task(
+            self._serve_connection((reader, writer))
+        )
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _attend(self, client: Streams) -> None:
+    async def _serve_connection(self, client: StreamPair) -> None:
         # An error means that one side has disconnected, which simply ends the
         # connection.
-        with suppress(OSError, TimeoutError), _closing(client[1]):
-            await self._serve(client)
+        with suppress(OSError, TimeoutError), _closing_writer(client[1]):
+            await self._handler(client)
 
 
-class TcpRelay(Connections):
+class TcpRelay(TcpServer):
     """A TCP proxy that forwards connections to a server, and can inject partitions,
     delay and simulated packet loss.
     """
 
     def __init__(
-        self, name: str, host: str, port: int, find: Find | None = None
+        self, name: str, host: str, port: int, find: ServerLookup | None = None
     ) -> None:
         """Create a relay to the server at host:port.
 
@@ -181,43 +186,47 @@ class TcpRelay(Connections):
         It takes the client's source port and returns a (host, port) pair. If it returns
         None, the relay closes the connection.
         """
-        super().__init__(self._forward)
+        super().__init__(self._route_client)
         self.name = name
-        self.forth = Direction(f"{name}/forth")
-        self.back = Direction(f"{name}/back")
-        self._find: Find = find or (lambda _: (host, port))
+        self.upstream = LinkDirection(f"{name}/forth")
+        self.downstream = LinkDirection(f"{name}/back")
+        self._find_server: ServerLookup = find or (lambda _: (host, port))
 
-    async def _forward(self, client: Streams) -> None:
+    async def _route_client(self, client: StreamPair) -> None:
         # The peer name is None if the client has already disconnected.
         peer = client[1].get_extra_info("peername")
-        if peer and (server := self._find(peer[1])) is not None:
-            await self._carry(client, server)
+        if peer and (server := self._find_server(peer[1])) is not None:
+            await self._relay_connection(client, server)
 
-    async def _carry(self, client: Streams, server: tuple[str, int]) -> None:
+    async def _relay_connection(
+        self, client: StreamPair, server: tuple[str, int]
+    ) -> None:
         """Forward one client connection to the server until either side closes it.
 
         If the link is partitioned, wait for the partition to end before connecting to
         the server.
         """
         # Simulate the round trip of the TCP handshake. Data sent meanwhile is buffered.
-        await asyncio.sleep(self.forth.way_s + self.back.way_s)
-        await self.forth.passable()
-        await self.back.passable()
+        await asyncio.sleep(
+            self.upstream.one_way_delay_s + self.downstream.one_way_delay_s
+        )
+        await self.upstream.wait_until_healed()
+        await self.downstream.wait_until_healed()
         reader, writer = await dial(server)
-        with _closing(writer):
-            await _first_of(
-                _pump(client[0], writer, self.forth),
-                _pump(reader, client[1], self.back),
+        with _closing_writer(writer):
+            await _run_until_first_done(
+                _copy_with_delay(client[0], writer, self.upstream),
+                _copy_with_delay(reader, client[1], self.downstream),
             )
 
 
-async def dial(server: tuple[str, int]) -> Streams:
+async def dial(server: tuple[str, int]) -> StreamPair:
     """Open a connection to a server on this machine."""
     async with asyncio.timeout(CONNECT_TIMEOUT_S):
         return await asyncio.open_connection(*server)
 
 
-async def join(client: Streams, server: Streams) -> None:
+async def pipe_both_ways(client: StreamPair, server: StreamPair) -> None:
     """Copy data both ways until one side closes, then close the server connection."""
 
     async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -225,12 +234,14 @@ async def join(client: Streams, server: Streams) -> None:
             writer.write(data)
             await writer.drain()
 
-    with _closing(server[1]):
-        await _first_of(copy(client[0], server[1]), copy(server[0], client[1]))
+    with _closing_writer(server[1]):
+        await _run_until_first_done(
+            copy(client[0], server[1]), copy(server[0], client[1])
+        )
 
 
 @contextmanager
-def _closing(writer: asyncio.StreamWriter) -> Iterator[None]:
+def _closing_writer(writer: asyncio.StreamWriter) -> Iterator[None]:
     """Close `writer` on exit. Buffered data is sent unless the task is cancelled."""
     try:
         yield
@@ -241,30 +252,30 @@ def _closing(writer: asyncio.StreamWriter) -> Iterator[None]:
         writer.close()
 
 
-async def _pump(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: Direction
+async def _copy_with_delay(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: LinkDirection
 ) -> None:
     """Copy data in order from `reader` to `writer`, applying the link's delay."""
     loop = asyncio.get_running_loop()
-    waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(WAITING_CHUNKS_MAX)
+    waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(MAX_QUEUED_CHUNKS)
 
     async def read() -> None:
         with suppress(ConnectionError):  # A reset is treated like a normal close.
             while data := await reader.read(CHUNK_BYTES):
-                await waiting.put((loop.time() + way.held_s(), data))
-        await waiting.put((loop.time() + way.least_s, b""))
+                await waiting.put((loop.time() + direction.next_packet_delay_s(), data))
+        await waiting.put((loop.time() + direction.min_delay_s, b""))
 
     async def write() -> None:
         while True:
             due, data = await waiting.get()
             await asyncio.sleep(max(0.0, due - loop.time()))
-            await way.passable()
+            await direction.wait_until_healed()
             # uvloop raises an error on a write to a closed transport.
             if not data or writer.is_closing():
                 return
             writer.write(data)
             await writer.drain()
-            way.bytes += len(data)
+            direction.bytes += len(data)
 
     reading = loop.create_task(read())
     try:
@@ -275,7 +286,7 @@ async def _pump(
             await reading
 
 
-async def _first_of(*works: Coroutine[object, object, None]) -> None:
+async def _run_until_first_done(*works: Coroutine[object, object, None]) -> None:
     """Run coroutines until one ends, cancel the rest, and re-raise its error if any."""
     tasks = [asyncio.ensure_future(work) for work in works]
     try:

@@ -1,10 +1,10 @@
 """Removes secrets from URLs, connection strings and error messages for display.
 
-    print(f"{shown_url(url)} does not respond")
+    print(f"{redact_url(url)} does not respond")
 
 A URL may contain a password, or an API key in its path or query. Only the scheme and
 host are shown, and the rest is replaced by `***`. Libraries often echo their input in
-error messages, and `shown_error` removes it.
+error messages, and `format_redacted_error` removes it.
 """
 
 import os
@@ -12,40 +12,44 @@ import re
 import traceback
 from collections.abc import Iterable
 
-HIDDEN = "***"
-NATIVE_SOURCE = "node/execution/rust"
-_OWN_SOURCE = re.compile(
+REDACTED = "***"
+NATIVE_SOURCE_PATH = "node/execution/rust"
+_NATIVE_SOURCE_URL_PATTERN = re.compile(
     r"(?:[\w+]+://(?:git@)?[^@?]+@[0-9a-f]{40}|file:///[^@?]+)"
-    rf"#subdirectory={NATIVE_SOURCE}"
+    rf"#subdirectory={NATIVE_SOURCE_PATH}"
 )
 """Matches the URL from which pip can build the Rust extension `chandlery-native`.
 
 This URL is never redacted, because the user needs the complete URL to install the
 extension.
 """
-_HOST = re.compile(r"(?:\[[0-9a-fA-F:.%]+\]|[\w.-]+)(?::\d{1,5})?")
-_HOSTS = re.compile(rf"{_HOST.pattern}(?:,{_HOST.pattern})*")
+_HOST_PATTERN = re.compile(r"(?:\[[0-9a-fA-F:.%]+\]|[\w.-]+)(?::\d{1,5})?")
+_HOST_LIST_PATTERN = re.compile(
+    rf"{_HOST_PATTERN.pattern}(?:,{_HOST_PATTERN.pattern})*"
+)
 # Within a text, a URL ends at whitespace, at a quote, or at the next URL in a list.
-_URL = re.compile(r"\b[A-Za-z][A-Za-z0-9+.-]*://(?:(?!,[a-z]+://)[^\s'\"<>`])+")
-_AFTER = ".,:;)]}?!"
-_QUOTED = re.compile(r"""b?'(?:[^'\\]|\\.)*'|b?"(?:[^"\\]|\\.)*\"""")
-_WORD = re.compile(r"['\"](?:[A-Za-z_][A-Za-z_. -]{0,40}|\d+(?:\.\d+){3})['\"]")
+_URL_PATTERN = re.compile(r"\b[A-Za-z][A-Za-z0-9+.-]*://(?:(?!,[a-z]+://)[^\s'\"<>`])+")
+_TRAILING_PUNCTUATION = ".,:;)]}?!"
+_QUOTED_STRING_PATTERN = re.compile(r"""b?'(?:[^'\\]|\\.)*'|b?"(?:[^"\\]|\\.)*\"""")
+_QUOTED_WORD_PATTERN = re.compile(
+    r"['\"](?:[A-Za-z_][A-Za-z_. -]{0,40}|\d+(?:\.\d+){3})['\"]"
+)
 # This matches likely secrets: a random alphanumeric string, a private key or a
 # mnemonic.
-_SECRET = re.compile(
+_SECRET_PATTERN = re.compile(
     r"(?=[^\W_]*[a-z])(?=[^\W_]*[A-Z])(?=[^\W_]*\d)[^\W_]{12}"
     r"|[0-9a-fA-F]{64}|(?:\S+\s+){11}"
 )
-_DIGITS = re.compile(r"(?:0x)?[0-9a-fA-F]{32,}")
+_LONG_HEX_PATTERN = re.compile(r"(?:0x)?[0-9a-fA-F]{32,}")
 
 
-def shown_url(url: str) -> str:
+def redact_url(url: str) -> str:
     """Return a URL or connection string with its secrets redacted."""
-    scheme, found, rest = url.strip().partition("://")
-    if not found or not scheme.isalnum():
-        return HIDDEN
+    scheme, separator, rest = url.strip().partition("://")
+    if not separator or not scheme.isalnum():
+        return REDACTED
     authority, *path = re.split(r"[/?#]", rest, maxsplit=1)
-    _, at, hosts = authority.rpartition("@")
+    _, at_sign, hosts = authority.rpartition("@")
     # A URL whose host is the literal word "HOST" is an example in a help text, so it
     # needs no redaction.
     if hosts.startswith("HOST"):
@@ -54,25 +58,28 @@ def shown_url(url: str) -> str:
     # Hide everything after the URL's scheme if the host cannot be identified reliably.
     # For example, in "http://user:pass/word@host" the text before the first slash is
     # not the host.
-    if "@" in tail or not _HOSTS.fullmatch(hosts):
-        return f"{scheme}://{HIDDEN}"
-    before, after = HIDDEN + at if at else "", f"/{HIDDEN}" if tail else ""
+    if "@" in tail or not _HOST_LIST_PATTERN.fullmatch(hosts):
+        return f"{scheme}://{REDACTED}"
+    before, after = (
+        REDACTED + at_sign if at_sign else "",
+        f"/{REDACTED}" if tail else "",
+    )
     return f"{scheme}://{before}{hosts}{after}"
 
 
-def shown_text(text: str) -> str:
-    """Return `text` with every URL redacted by `shown_url`."""
+def redact_urls_in_text(text: str) -> str:
+    """Return `text` with every URL redacted by `redact_url`."""
 
-    def shown(match: re.Match[str]) -> str:
-        url = match[0].rstrip(_AFTER)
-        if _OWN_SOURCE.fullmatch(url):
+    def redact(match: re.Match[str]) -> str:
+        url = match[0].rstrip(_TRAILING_PUNCTUATION)
+        if _NATIVE_SOURCE_URL_PATTERN.fullmatch(url):
             return match[0]
-        return shown_url(url) + match[0][len(url) :]
+        return redact_url(url) + match[0][len(url) :]
 
-    return _URL.sub(shown, text)
+    return _URL_PATTERN.sub(redact, text)
 
 
-def shown_without(typed: Iterable[str], text: str) -> str:
+def redact_arguments(typed: Iterable[str], text: str) -> str:
     """Return `text` with its URLs and any secret command-line arguments redacted.
 
     The parameter `typed` lists the user's command-line arguments. An argument is
@@ -81,33 +88,41 @@ def shown_without(typed: Iterable[str], text: str) -> str:
     """
     for word in typed:
         value = word.partition("=")[2] if word.startswith("--") else word
-        if value in text and (_SECRET.search(value) and not _is_place(value)):
-            text = text.replace(value, HIDDEN)
-    return shown_text(text)
+        if value in text and (
+            _SECRET_PATTERN.search(value) and not _is_local_path(value)
+        ):
+            text = text.replace(value, REDACTED)
+    return redact_urls_in_text(text)
 
 
-def _is_place(text: str) -> bool:
+def _is_local_path(text: str) -> bool:
     folder = os.path.dirname(text)
     return os.path.exists(text) or (folder != "" and os.path.isdir(folder))
 
 
-def shown_error(error: BaseException, typed: Iterable[str] = ()) -> str:
+def format_redacted_error(error: BaseException, typed: Iterable[str] = ()) -> str:
     """Format an exception's type and message, with possible secrets redacted."""
 
-    def shown(match: re.Match[str]) -> str:
-        return match[0] if _WORD.fullmatch(match[0]) else f"'{HIDDEN}'"
+    def redact(match: re.Match[str]) -> str:
+        return match[0] if _QUOTED_WORD_PATTERN.fullmatch(match[0]) else f"'{REDACTED}'"
 
-    message = _QUOTED.sub(shown, shown_without(typed, str(error)))
-    return f"{type(error).__name__}: {_DIGITS.sub(HIDDEN, message)}"
+    message = _QUOTED_STRING_PATTERN.sub(redact, redact_arguments(typed, str(error)))
+    return f"{type(error).__name__}: {_LONG_HEX_PATTERN.sub(REDACTED, message)}"
 
 
-def shown_traceback(error: BaseException, typed: Iterable[str] = ()) -> str:
+def format_redacted_traceback(error: BaseException, typed: Iterable[str] = ()) -> str:
     """Format an exception's traceback and causes, with possible secrets redacted."""
     before = error.__cause__ or (
         None if error.__suppress_context__ else error.__context__
     )
-    earlier = f"{shown_traceback(before, typed)}\nThat led to:\n\n" if before else ""
+    earlier = (
+        f"{format_redacted_traceback(before, typed)}\nThat led to:\n\n"
+        if before
+        else ""
+    )
     inner = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-    here = "".join(traceback.format_tb(error.__traceback__))
-    lines = [f"{here}{shown_error(error, typed)}\n"]
-    return earlier + "\n".join([*lines, *(shown_traceback(e, typed) for e in inner)])
+    frames_text = "".join(traceback.format_tb(error.__traceback__))
+    lines = [f"{frames_text}{format_redacted_error(error, typed)}\n"]
+    return earlier + "\n".join(
+        [*lines, *(format_redacted_traceback(e, typed) for e in inner)]
+    )

@@ -4,8 +4,8 @@ Examples:
 
     receipt = wait_until(lambda: find(transaction), "the receipt", within_s=60)
     requests = TokenBucket(per_s=200)
-    if not requests.take(): ...             # Reject the request.
-    await asyncio.sleep(sent.spend(size))   # Or delay it.
+    if not requests.try_take(): ...             # Reject the request.
+    await asyncio.sleep(sent.take_with_overdraft(size))   # Or delay it.
 """
 
 import time
@@ -14,11 +14,14 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-POLL_S = 0.05
+POLL_INTERVAL_S = 0.05
 
 
 def wait_until(
-    probe: Callable[[], T | None], what: str, within_s: float, poll_s: float = POLL_S
+    probe: Callable[[], T | None],
+    what: str,
+    within_s: float,
+    poll_s: float = POLL_INTERVAL_S,
 ) -> T:
     """Call `probe` repeatedly and return its first truthy result.
 
@@ -58,15 +61,15 @@ class TokenBucket:
         self._left = self._most
         self._at_s = time.monotonic() if clock is None else clock()
 
-    def take(self, amount: float = 1) -> bool:
+    def try_take(self, amount: float = 1) -> bool:
         """Take `amount` tokens and return True, or return False if too few are left."""
-        self.spend(0)
+        self.take_with_overdraft(0)
         if self._left < amount:
             return False
         self._left -= amount
         return True
 
-    def spend(self, amount: float) -> float:
+    def take_with_overdraft(self, amount: float) -> float:
         """Take `amount` tokens even if that overdraws the bucket. Return the seconds
         until the balance is back at zero, or 0 if the bucket is not overdrawn.
         """
@@ -77,12 +80,12 @@ class TokenBucket:
         return 0.0 if left >= 0 else -left / self._per_s
 
     @property
-    def is_rested(self) -> bool:
+    def is_half_full(self) -> bool:
         """True if the token bucket is at least half full."""
         return self._left >= self._most / 2
 
 
-class Buckets(dict[str, TokenBucket]):
+class TokenBucketMap(dict[str, TokenBucket]):
     """A dict that creates a token bucket for each key on first use.
 
     The parameter `kept` is the maximum number of buckets. When that number is reached,
@@ -90,9 +93,9 @@ class Buckets(dict[str, TokenBucket]):
     """
 
     def __init__(self, kept: int, per_s: float, most: float | None = None) -> None:
-        self._kept, self._per_s, self._most = kept, per_s, most
+        self._max_buckets, self._per_s, self._most = kept, per_s, most
 
     def __missing__(self, name: str) -> TokenBucket:
-        if len(self) >= self._kept:
+        if len(self) >= self._max_buckets:
             del self[next(iter(self))]
         return self.setdefault(name, TokenBucket(self._per_s, self._most))

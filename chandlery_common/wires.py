@@ -1,9 +1,9 @@
 """Emulated network links that delay and drop real packets between kernel TCP sockets.
 
-    wires = await Wires.open()  # Raises OSError if the system does not support this.
+    wires = await EmulatedNetwork.open()  # Raises OSError if unsupported.
     relay = wires.relay("a>b", host, port)
     await relay.start()  # The client connects to relay.port instead of to the server.
-    relay.forth.way_s = relay.back.way_s = 0.04
+    relay.forth.one_way_delay_s = relay.back.one_way_delay_s = 0.04
 
 A plain `TcpRelay` only delays bytes, so it does not model slow start, congestion
 windows or loss recovery. This module tunnels each connection through a second TCP
@@ -34,38 +34,38 @@ from collections import deque
 from contextlib import suppress
 from ipaddress import IPv4Address
 
-from chandlery.common.installed import PYTHON_MODULE
+from chandlery.common.installed import RUN_MODULE_COMMAND
 from chandlery.common.relay import (
-    Connections,
-    Direction,
-    Find,
-    Streams,
+    LinkDirection,
+    ServerLookup,
+    StreamPair,
     TcpRelay,
+    TcpServer,
     dial,
-    join,
+    pipe_both_ways,
 )
 
-OWN, MASK = IPv4Address("10.0.0.1"), IPv4Address("255.255.0.0")
+DEVICE_ADDRESS, NETMASK = IPv4Address("10.0.0.1"), IPv4Address("255.255.0.0")
 # Port of the server inside the network namespace. Clients use higher, ephemeral ports.
 # The destination port therefore shows whether a packet is going to the server or to a
 # client.
-PORT = 4000
-PACKET_BYTES = 1500
+LINK_PORT = 4000
+MTU_BYTES = 1500
 # Maximum number of packets in flight in one direction of a link. Further packets are
 # dropped, as they would be by a router with a full queue.
-PACKETS_MAX = 4096
+MAX_QUEUED_PACKETS = 4096
 # Maximum number of packets read from the TUN device before yielding to the event loop.
-TURN_PACKETS = 256
+MAX_PACKETS_PER_READ = 256
 # Packets may be delivered this much early, because event loop timers have millisecond
 # resolution.
-EARLY_S = 0.0005
+TIMER_SLACK_S = 0.0005
 # A helper process creates sockets inside the network namespace. This is the number of
 # sockets that it returns per request.
-STOCK = 32
-ANSWER_S = 60.0
+SOCKET_BATCH_SIZE = 32
+HELPER_TIMEOUT_S = 60.0
 # TCP congestion control algorithm for the emulated links. It is fixed to the Linux
 # default, so that results do not depend on this machine's configuration.
-CONGESTION = b"cubic"
+CONGESTION_CONTROL = b"cubic"
 
 CLONE_NEWNET, CLONE_NEWUSER = 0x40000000, 0x10000000
 TUNSETIFF, IFF_TUN, IFF_NO_PI, IFF_UP = 0x400454CA, 0x1, 0x1000, 0x1
@@ -75,153 +75,172 @@ SIOCSIFFLAGS, SIOCSIFADDR, SIOCSIFNETMASK, SIOCSIFTXQLEN = (
     0x891C,
     0x8943,
 )
-DEVICE = b"wires"
+TUN_DEVICE_NAME = b"wires"
 
 
-class _Way:
+class _PacketQueue:
     """A FIFO queue of the packets in flight in one direction of a link."""
 
-    def __init__(self, direction: Direction, device: int) -> None:
-        self._direction, self._device = direction, device
+    def __init__(self, direction: LinkDirection, device: int) -> None:
+        self._direction, self._tun_fd = direction, device
         self._packets: deque[tuple[float, bytes]] = deque()
         self._timer: asyncio.TimerHandle | None = None
 
     def carry(self, packet: bytes) -> None:
-        if self._direction.drops() or len(self._packets) >= PACKETS_MAX:
+        if (
+            self._direction.should_drop_packet()
+            or len(self._packets) >= MAX_QUEUED_PACKETS
+        ):
             return
-        self._packets.append((time.monotonic() + self._direction.least_s, packet))
+        self._packets.append((time.monotonic() + self._direction.min_delay_s, packet))
         if self._timer is None:
-            self._deliver()
+            self._deliver_due_packets()
 
-    def _deliver(self) -> None:
+    def _deliver_due_packets(self) -> None:
         self._timer, now_s = None, time.monotonic()
-        while self._packets and self._packets[0][0] <= now_s + EARLY_S:
-            os.write(self._device, self._packets.popleft()[1])
+        while self._packets and self._packets[0][0] <= now_s + TIMER_SLACK_S:
+            os.write(self._tun_fd, self._packets.popleft()[1])
         if self._packets:
             wait_s = self._packets[0][0] - now_s
-            self._timer = asyncio.get_running_loop().call_later(wait_s, self._deliver)
+            self._timer = asyncio.get_running_loop().call_later(
+                wait_s, self._deliver_due_packets
+            )
 
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
 
-class Wires:
+class EmulatedNetwork:
     """A network namespace and the emulated links in it."""
 
-    def __init__(self, keeper: "_Keeper", device: int) -> None:
-        self._keeper, self._device = keeper, device
-        self._ways: dict[bytes, tuple[_Way, _Way]] = {}
+    def __init__(self, keeper: "_NamespaceHelper", device: int) -> None:
+        self._helper, self._tun_fd = keeper, device
+        self._packet_queues: dict[bytes, tuple[_PacketQueue, _PacketQueue]] = {}
         self._servers: dict[tuple[str, int], tuple[str, int]] = {}
-        self._stock: list[int] = []
-        self._asking = asyncio.Lock()
-        self._far_ends = Connections(self._arrive)
+        self._spare_sockets: list[int] = []
+        self._refill_lock = asyncio.Lock()
+        self._exit_server = TcpServer(self._forward_to_server)
 
     @classmethod
-    async def open(cls) -> "Wires":
+    async def open(cls) -> "EmulatedNetwork":
         """Create the private network namespace. Raises OSError if the operating system
         does not support it or the user lacks permission.
         """
         if sys.platform != "linux":
             raise OSError("network namespaces require Linux")
-        keeper = _Keeper()
+        keeper_process = _NamespaceHelper()
         try:
-            device, listener = await asyncio.to_thread(keeper.receive)
+            device, listener = await asyncio.to_thread(keeper_process.receive_fds)
         except BaseException:
-            keeper.close()
+            keeper_process.close()
             raise
-        found = cls(keeper, device)
+        instance = cls(keeper_process, device)
         os.set_blocking(device, False)
-        asyncio.get_running_loop().add_reader(device, found._read)
-        await found._far_ends.start(socket.socket(fileno=listener))
-        return found
+        asyncio.get_running_loop().add_reader(device, instance._read_packets)
+        await instance._exit_server.start(socket.socket(fileno=listener))
+        return instance
 
-    def relay(
-        self, name: str, host: str, port: int, find: Find | None = None
+    def create_relay(
+        self, name: str, host: str, port: int, find: ServerLookup | None = None
     ) -> TcpRelay:
         """Return a `TcpRelay` whose traffic crosses a new emulated network link.
 
         Unlike a plain `TcpRelay`, it does not count the bytes that it forwards.
         """
-        return _WiredRelay(self, name, host, port, find)
+        return _EmulatedLinkRelay(self, name, host, port, find)
 
-    def lay(self, forth: Direction, back: Direction) -> str:
+    def add_link(self, forth: LinkDirection, back: LinkDirection) -> str:
         """Add an emulated network link and return its IP address.
 
         `forth` and `back` hold the delay and faults for its two directions.
         """
-        address = OWN + 1 + len(self._ways)
-        self._ways[address.packed] = _Way(forth, self._device), _Way(back, self._device)
+        address = DEVICE_ADDRESS + 1 + len(self._packet_queues)
+        self._packet_queues[address.packed] = (
+            _PacketQueue(forth, self._tun_fd),
+            _PacketQueue(back, self._tun_fd),
+        )
         return str(address)
 
-    async def dial(self, link: str, server: tuple[str, int]) -> Streams:
+    async def dial(self, link: str, server: tuple[str, int]) -> StreamPair:
         """Connect to `server` through the link that has the address `link`."""
-        near = await self._socket()
+        local_socket = await self._take_socket()
         try:
-            near.bind((str(OWN), 0))
+            local_socket.bind((str(DEVICE_ADDRESS), 0))
             # Remember which server this connection should reach, keyed by the link and
-            # the source port. The method `_arrive` accepts the other end of the
-            # connection and looks up the server there.
-            self._servers[link, near.getsockname()[1]] = server
-            await asyncio.get_running_loop().sock_connect(near, (link, PORT))
-            return await asyncio.open_connection(sock=near)
+            # the source port. The method `_forward_to_server` accepts the other end of
+            # the connection and looks up the server there.
+            self._servers[link, local_socket.getsockname()[1]] = server
+            await asyncio.get_running_loop().sock_connect(
+                local_socket, (link, LINK_PORT)
+            )
+            return await asyncio.open_connection(sock=local_socket)
         except BaseException:
-            near.close()
+            local_socket.close()
             raise
 
     async def close(self) -> None:
         """Close all connections and destroy the namespace."""
-        await self._far_ends.stop()
-        asyncio.get_running_loop().remove_reader(self._device)
-        for ways in self._ways.values():
-            for way in ways:
-                way.close()
-        for file in (self._device, *self._stock):
+        await self._exit_server.stop()
+        asyncio.get_running_loop().remove_reader(self._tun_fd)
+        for directions in self._packet_queues.values():
+            for direction in directions:
+                direction.close()
+        for file in (self._tun_fd, *self._spare_sockets):
             os.close(file)
-        self._keeper.close()
+        self._helper.close()
 
-    async def _socket(self) -> socket.socket:
-        async with self._asking:
-            if not self._stock:
-                await asyncio.shield(asyncio.to_thread(self._restock))
-            found = socket.socket(fileno=self._stock.pop())
-        found.setblocking(False)
-        return found
+    async def _take_socket(self) -> socket.socket:
+        async with self._refill_lock:
+            if not self._spare_sockets:
+                await asyncio.shield(asyncio.to_thread(self._refill_sockets))
+            sock = socket.socket(fileno=self._spare_sockets.pop())
+        sock.setblocking(False)
+        return sock
 
-    def _restock(self) -> None:
-        self._stock += self._keeper.sockets()
+    def _refill_sockets(self) -> None:
+        self._spare_sockets += self._helper.request_sockets()
 
-    async def _arrive(self, far_end: Streams) -> None:
+    async def _forward_to_server(self, far_end: StreamPair) -> None:
         server = self._servers.pop(far_end[1].get_extra_info("peername"), None)
         if server is not None:
-            await join(far_end, await dial(server))
+            await pipe_both_ways(far_end, await dial(server))
 
-    def _read(self) -> None:
-        for _ in range(TURN_PACKETS):
+    def _read_packets(self) -> None:
+        for _ in range(MAX_PACKETS_PER_READ):
             try:
-                packet = os.read(self._device, PACKET_BYTES)
+                packet = os.read(self._tun_fd, MTU_BYTES)
             except BlockingIOError:
                 return
             source, link = packet[12:16], packet[16:20]
             # 0x45 is the first byte of an IPv4 header without options.
-            if packet[0] == 0x45 and (ways := self._ways.get(link)):
-                is_back = int.from_bytes(packet[22:24]) != PORT
-                ways[is_back].carry(packet[:12] + link + source + packet[20:])
+            if packet[0] == 0x45 and (directions := self._packet_queues.get(link)):
+                is_reverse = int.from_bytes(packet[22:24]) != LINK_PORT
+                directions[is_reverse].carry(packet[:12] + link + source + packet[20:])
 
 
-class _WiredRelay(TcpRelay):
+class _EmulatedLinkRelay(TcpRelay):
     def __init__(
-        self, wires: Wires, name: str, host: str, port: int, find: Find | None = None
+        self,
+        wires: EmulatedNetwork,
+        name: str,
+        host: str,
+        port: int,
+        find: ServerLookup | None = None,
     ) -> None:
         super().__init__(name, host, port, find)
-        self._wires = wires
-        self._link = wires.lay(self.forth, self.back)
+        self._network = wires
+        self._link_address = wires.add_link(self.upstream, self.downstream)
 
-    async def _carry(self, client: Streams, server: tuple[str, int]) -> None:
-        await join(client, await self._wires.dial(self._link, server))
+    async def _relay_connection(
+        self, client: StreamPair, server: tuple[str, int]
+    ) -> None:
+        await pipe_both_ways(
+            client, await self._network.dial(self._link_address, server)
+        )
 
 
-class _Keeper:
+class _NamespaceHelper:
     """A helper process that creates sockets inside the private network namespace.
 
     A separate process is needed because a multithreaded process cannot enter a user
@@ -229,24 +248,25 @@ class _Keeper:
     """
 
     def __init__(self) -> None:
-        self._line, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        self._line.settimeout(ANSWER_S)
-        with theirs:
+        self._channel, child_socket = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        self._channel.settimeout(HELPER_TIMEOUT_S)
+        with child_socket:
             self._process = subprocess.Popen(
-                [*PYTHON_MODULE, __name__],
-                stdin=theirs.fileno(),
+                [*RUN_MODULE_COMMAND, __name__],
+                stdin=child_socket.fileno(),
                 start_new_session=True,
             )
 
-    def sockets(self) -> list[int]:
-        self._line.send(b"more")
-        return self.receive()
+    def request_sockets(self) -> list[int]:
+        self._channel.send(b"more")
+        return self.receive_fds()
 
-    def receive(self) -> list[int]:
-        said, files, _, _ = socket.recv_fds(self._line, 1024, STOCK)
+    def receive_fds(self) -> list[int]:
+        message, files, _, _ = socket.recv_fds(self._channel, 1024, SOCKET_BATCH_SIZE)
         if not files:
             raise OSError(
-                said.decode().strip() or "the namespace helper process sent no socket"
+                message.decode().strip()
+                or "the namespace helper process sent no socket"
             )
         for file in files:
             os.set_inheritable(file, False)
@@ -255,7 +275,7 @@ class _Keeper:
     def close(self) -> None:
         self._process.kill()
         self._process.wait()
-        self._line.close()
+        self._channel.close()
 
 
 def _enter_namespace() -> int:
@@ -268,16 +288,27 @@ def _enter_namespace() -> int:
     if libc.unshare(CLONE_NEWNET) and libc.unshare(CLONE_NEWNET | CLONE_NEWUSER):
         raise OSError(f"no network namespace: {os.strerror(ctypes.get_errno())}")
     device = os.open("/dev/net/tun", os.O_RDWR)
-    ioctl(device, TUNSETIFF, struct.pack("16sH22x", DEVICE, IFF_TUN | IFF_NO_PI))
-    with socket.socket() as one:
-        for what, address in ((SIOCSIFADDR, OWN), (SIOCSIFNETMASK, MASK)):
-            told = struct.pack("16sH2x4s16x", DEVICE, socket.AF_INET, address.packed)
-            ioctl(one, what, told)
+    ioctl(
+        device, TUNSETIFF, struct.pack("16sH22x", TUN_DEVICE_NAME, IFF_TUN | IFF_NO_PI)
+    )
+    with socket.socket() as sock:
+        for ioctl_code, address in (
+            (SIOCSIFADDR, DEVICE_ADDRESS),
+            (SIOCSIFNETMASK, NETMASK),
+        ):
+            ifreq = struct.pack(
+                "16sH2x4s16x", TUN_DEVICE_NAME, socket.AF_INET, address.packed
+            )
+            ioctl(sock, ioctl_code, ifreq)
         # Enlarging the device's transmit queue needs real root privileges. Inside a
         # user namespace, keep the default length.
         with suppress(PermissionError):
-            ioctl(one, SIOCSIFTXQLEN, struct.pack("16si20x", DEVICE, PACKETS_MAX))
-        ioctl(one, SIOCSIFFLAGS, struct.pack("16sH22x", DEVICE, IFF_UP))
+            ioctl(
+                sock,
+                SIOCSIFTXQLEN,
+                struct.pack("16si20x", TUN_DEVICE_NAME, MAX_QUEUED_PACKETS),
+            )
+        ioctl(sock, SIOCSIFFLAGS, struct.pack("16sH22x", TUN_DEVICE_NAME, IFF_UP))
     # Disable the kernel's TCP metrics cache. Otherwise, measurements such as round-trip
     # times would carry over to new connections after the link's conditions change.
     with suppress(OSError), open("/proc/sys/net/ipv4/tcp_no_metrics_save", "w") as file:
@@ -286,14 +317,14 @@ def _enter_namespace() -> int:
 
 
 def _new_socket() -> socket.socket:
-    found = socket.socket(proto=socket.IPPROTO_TCP)
-    found.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    sock = socket.socket(proto=socket.IPPROTO_TCP)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     with suppress(OSError):
-        found.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, CONGESTION)
-    return found
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, CONGESTION_CONTROL)
+    return sock
 
 
-def _keep(line: socket.socket) -> None:
+def _run_namespace_helper(line: socket.socket) -> None:
     """Main function of the helper process that owns the network namespace.
 
     It first sends the TUN device and a listening socket to the parent process. It then
@@ -301,18 +332,18 @@ def _keep(line: socket.socket) -> None:
     """
     try:
         device, listener = _enter_namespace(), _new_socket()
-        listener.bind((str(OWN), PORT))
+        listener.bind((str(DEVICE_ADDRESS), LINK_PORT))
     except OSError as error:
         line.send(str(error).encode())
         return
     socket.send_fds(line, [b" "], [device, listener.detach()])
     while line.recv(16):
-        made = [_new_socket() for _ in range(STOCK)]
-        socket.send_fds(line, [b" "], [one.fileno() for one in made])
-        for one in made:
-            one.close()
+        sockets = [_new_socket() for _ in range(SOCKET_BATCH_SIZE)]
+        socket.send_fds(line, [b" "], [one.fileno() for one in sockets])
+        for sock in sockets:
+            sock.close()
 
 
 if __name__ == "__main__":
     with suppress(ConnectionError):
-        _keep(socket.socket(fileno=sys.stdin.fileno()))
+        _run_namespace_helper(socket.socket(fileno=sys.stdin.fileno()))

@@ -23,11 +23,17 @@ from ipaddress import ip_network
 from pathlib import Path
 from typing import Annotated, Any
 
-from chandlery.common.documents import Unreadable, did_you_mean, read_toml
-from chandlery.common.settings import Fields, Form, Limit, OneOf, Within
+from chandlery.common.documents import UnreadableInputError, did_you_mean, read_toml
+from chandlery.common.settings import (
+    FieldReader,
+    FieldValidator,
+    LimitRange,
+    NumberRange,
+    OneOf,
+)
 
-PREFIX = "CHANDLERY_"
-VARIABLES = {
+ENV_PREFIX = "CHANDLERY_"
+NON_SETTING_VARIABLES = {
     "ENDPOINT": "The default node, as a URL or directory, of commands such as "
     "`status`, `validators` and `shop`. Unlike an argument, it is not visible to other "
     "users of the machine.",
@@ -51,7 +57,7 @@ VARIABLES = {
     "COMPONENT": "Internal: marks a component's processes for CPU measurements.",
 }
 """The environment variables that are not node settings, without their prefix."""
-OTHER_VARIABLES = tuple(VARIABLES)
+OTHER_VARIABLES = tuple(NON_SETTING_VARIABLES)
 _SERVICE_VARIABLE = re.compile(r".+_(?:SERVICE_(?:HOST|PORT)|PORT_\d+_(?:TCP|UDP)).*")
 
 
@@ -69,7 +75,7 @@ class ConfigError(ValueError):
     exit_code = 2
 
 
-class ConfigFields(Fields):
+class ConfigFields(FieldReader):
     """Validates a table of settings, and raises ConfigError."""
 
     error = ConfigError
@@ -83,25 +89,28 @@ def _is_host(value: object) -> bool:
     return isinstance(value, str) and value.count(":") != 1
 
 
-def _are_texts(value: object) -> bool:
+def _is_text_list(value: object) -> bool:
     return isinstance(value, list | tuple) and all(map(_is_text, value))
 
 
-def _are_networks(value: Any) -> bool:
+def _is_network_list(value: Any) -> bool:
     try:
-        return _are_texts(value) and all(ip_network(v, strict=False) for v in value)
+        return _is_text_list(value) and all(ip_network(v, strict=False) for v in value)
     except ValueError:
         return False
 
 
-Host = Annotated[str, Form(_is_host, "a host without its port")]
-Port = Annotated[int, Within(0, 65_535)]
-Count = Annotated[int, Within(0, math.inf)]
-Maximum = Annotated[int, Limit()]
-Secret = Annotated[str, Form(_is_text, "a quoted string", is_secret=True)]
-Texts = Annotated[tuple[str, ...], Form(_are_texts, "a list of quoted strings")]
+Host = Annotated[str, FieldValidator(_is_host, "a host without its port")]
+Port = Annotated[int, NumberRange(0, 65_535)]
+Count = Annotated[int, NumberRange(0, math.inf)]
+Maximum = Annotated[int, LimitRange()]
+Secret = Annotated[str, FieldValidator(_is_text, "a quoted string", is_secret=True)]
+Texts = Annotated[
+    tuple[str, ...], FieldValidator(_is_text_list, "a list of quoted strings")
+]
 Networks = Annotated[
-    tuple[str, ...], Form(_are_networks, "a list of IP addresses or CIDR ranges")
+    tuple[str, ...],
+    FieldValidator(_is_network_list, "a list of IP addresses or CIDR ranges"),
 ]
 ExecutorKind = Annotated[str, OneOf("auto", "native", "pyevm")]
 SourcedValues = dict[str, tuple[Any, str]]
@@ -238,7 +247,7 @@ class StorageConfig:
 
     archive: bool = True
     """Whether the state of every block stays readable."""
-    state_window: Annotated[int, Within(1, math.inf)] = 128
+    state_window: Annotated[int, NumberRange(1, math.inf)] = 128
     """Number of recent blocks whose state stays readable when `archive` is false. 0 is
     refused.
     """
@@ -263,9 +272,9 @@ class ExecutorConfig:
     """
     threads: Count = 0
     """Number of threads of the native executor; 0 means one per core."""
-    memory_mib: Annotated[int, Within(64, math.inf)] = 1_024
+    memory_mib: Annotated[int, NumberRange(64, math.inf)] = 1_024
     """Approximate memory limit of the native executor's state. 0 is refused."""
-    checkpoint_blocks: Annotated[int, Within(1, math.inf)] = 128
+    checkpoint_blocks: Annotated[int, NumberRange(1, math.inf)] = 128
     """Approximate maximum number of blocks that the native executor re-executes after a
     crash. 0 is refused.
     """
@@ -379,15 +388,15 @@ def build_config(directory: Path, values: SourcedValues) -> NodeConfig:
         for key, (value, source) in values.items():
             if (name := key.removeprefix(f"{section}.")) != key:
                 table[name], sources[name] = value, source
-        sections[section] = ConfigFields(table, section, sources).record(record)
+        sections[section] = ConfigFields(table, section, sources).read_dataclass(record)
     _check_pruning(sections["storage"])
     return NodeConfig(directory, **sections)
 
 
 def _check_pruning(storage: StorageConfig) -> None:
-    least = max(MIN_KEPT_BLOCKS, storage.state_window)
-    if 0 < storage.keep_blocks < least:
-        raise ConfigError(f"[storage] keep_blocks must be 0, or {least} or more")
+    min_blocks = max(MIN_KEPT_BLOCKS, storage.state_window)
+    if 0 < storage.keep_blocks < min_blocks:
+        raise ConfigError(f"[storage] keep_blocks must be 0, or {min_blocks} or more")
     if storage.keep_blocks and storage.archive:
         raise ConfigError(
             "[storage] keep_blocks needs archive = false: an archive keeps all blocks"
@@ -398,25 +407,25 @@ def check_variables(environment: Mapping[str, str]) -> None:
     """Raise ConfigError for an environment variable that looks like a misspelt setting.
 
     Other unknown `CHANDLERY_*` variables are allowed, because they may belong to
-    another program. `foreign_variables` lists them.
+    another program. `unknown_variables` lists them.
     """
-    for name in foreign_variables(environment):
-        near = did_you_mean(name.removeprefix(PREFIX), _variables())
-        if near.startswith("did"):
-            right = PREFIX + near.split("'")[1]
+    for name in unknown_variables(environment):
+        suggestion = did_you_mean(name.removeprefix(ENV_PREFIX), _known_variables())
+        if suggestion.startswith("did"):
+            right = ENV_PREFIX + suggestion.split("'")[1]
             raise ConfigError(f"{name} is not a setting; did you mean '{right}'?")
 
 
-def foreign_variables(environment: Mapping[str, str]) -> list[str]:
+def unknown_variables(environment: Mapping[str, str]) -> list[str]:
     """Return the names of the `CHANDLERY_*` environment variables that no command
     reads.
     """
-    known = _variables()
+    known_variables = _known_variables()
     return [
         name
         for name, value in sorted(environment.items())
-        if name.startswith(PREFIX) and not _is_service_variable(name, value)
-        if name.removeprefix(PREFIX).upper() not in known
+        if name.startswith(ENV_PREFIX) and not _is_service_variable(name, value)
+        if name.removeprefix(ENV_PREFIX).upper() not in known_variables
     ]
 
 
@@ -429,7 +438,7 @@ def _is_service_variable(name: str, value: str) -> bool:
     )
 
 
-def _variables() -> list[str]:
+def _known_variables() -> list[str]:
     """Return the names of all variables that chandlery reads, without the prefix."""
     settings = [
         f"{section}_{field.name}".upper()
@@ -447,7 +456,7 @@ def _read_toml(path: Path) -> SourcedValues:
         )
     try:
         return flatten_sections(read_toml(path), str(path))
-    except Unreadable as error:
+    except UnreadableInputError as error:
         raise ConfigError(str(error)) from None
 
 
@@ -458,31 +467,38 @@ def flatten_sections(data: Mapping[str, Any], where: str) -> SourcedValues:
     values = {}
     for section, content in data.items():
         if section not in SECTIONS or not isinstance(content, dict):
-            raise ConfigError(f"{where}: {_unknown(section, SECTIONS, 'section')}")
-        known = {f.name for f in fields(SECTIONS[section])}
+            raise ConfigError(
+                f"{where}: {_unknown_name_message(section, SECTIONS, 'section')}"
+            )
+        known_keys = {f.name for f in fields(SECTIONS[section])}
         for key, value in content.items():
-            if key not in known:
-                raise ConfigError(f"{where} [{section}]: {_unknown(key, known, 'key')}")
+            if key not in known_keys:
+                raise ConfigError(
+                    f"{where} [{section}]: "
+                    f"{_unknown_name_message(key, known_keys, 'key')}"
+                )
             values[f"{section}.{key}"] = (value, f"{where} [{section}] {key}")
     return values
 
 
-def _unknown(name: str, known: Any, what: str) -> str:
-    return f"unknown {what} '{name[:40]}'; {did_you_mean(name, known)}"
+def _unknown_name_message(name: str, known_keys: Any, label: str) -> str:
+    return f"unknown {label} '{name[:40]}'; {did_you_mean(name, known_keys)}"
 
 
 def _key_of_variable(name: str) -> str | None:
     """Return the setting that a variable names, such as `rpc.port` for
     CHANDLERY_RPC_PORT, or None if the variable names no section.
     """
-    if not name.startswith(PREFIX):
+    if not name.startswith(ENV_PREFIX):
         return None
-    section, _, key = name.removeprefix(PREFIX).lower().partition("_")
+    section, _, key = name.removeprefix(ENV_PREFIX).lower().partition("_")
     if section not in SECTIONS:
         return None  # Not a node setting; it may be a variable such as CHANDLERY_DEBUG.
-    known = {f.name for f in fields(SECTIONS[section])}
-    if key not in known:
-        raise ConfigError(f"environment {name}: {_unknown(key, known, 'key')}")
+    known_keys = {f.name for f in fields(SECTIONS[section])}
+    if key not in known_keys:
+        raise ConfigError(
+            f"environment {name}: {_unknown_name_message(key, known_keys, 'key')}"
+        )
     return f"{section}.{key}"
 
 
@@ -503,5 +519,5 @@ def _parse_text(key: str, text: str, source: str) -> Any:
 
 def _default(key: str) -> Any:
     section, name = key.split(".")
-    found: Field[Any] = {f.name: f for f in fields(SECTIONS[section])}[name]
-    return found.default if found.default is not MISSING else ()
+    config_field: Field[Any] = {f.name: f for f in fields(SECTIONS[section])}[name]
+    return config_field.default if config_field.default is not MISSING else ()

@@ -25,7 +25,7 @@ Counters = Mapping[str, Mapping[str, int]]
 """
 
 
-class Durations(Protocol):
+class DurationHistogram(Protocol):
     """The interface of a histogram of durations, as read at scrape time."""
 
     @property
@@ -42,12 +42,12 @@ class Durations(Protocol):
     def sum_s(self) -> float: ...
 
 
-Histograms = Mapping[str, Mapping[str, Durations]]
+Histograms = Mapping[str, Mapping[str, DurationHistogram]]
 """Histograms by metric family and label value. The label value is "" for a metric
 family that has no label.
 """
 
-LABELS = {
+COUNTER_LABELS = {
     "rpc_requests": ("method", "JSON-RPC requests answered"),
     "rpc_refusals": ("reason", "JSON-RPC messages refused by a limit, by reason"),
     "peer_messages_sent": ("kind", "messages sent to peers"),
@@ -81,7 +81,7 @@ HISTOGRAMS = {
 Status = Mapping[str, Any]
 
 
-def _signing(status: Status) -> int:
+def _count_signing(status: Status) -> int:
     """Count the validators that are signing, as far as this node knows."""
     return sum(
         status["consensus"]["signing"] == "yes" if row.get("self") else row["signs"]
@@ -110,7 +110,7 @@ GAUGES: dict[str, tuple[str, Callable[[Status], float]]] = {
         "validators not connected to this node",
         lambda s: sum(not row["connected"] for row in s["validators"]),
     ),
-    "validators_signing": ("validators that have signed recently", _signing),
+    "validators_signing": ("validators that have signed recently", _count_signing),
     "quorum": ("number of validators that must sign a block", lambda s: s["quorum"]),
     "validator": ("1 if this node is a validator", lambda s: s["role"] == "validator"),
     "signing": (
@@ -148,15 +148,15 @@ GAUGES: dict[str, tuple[str, Callable[[Status], float]]] = {
     "disk_full": ("1 if the disk is full", lambda s: s["disk_full"]),
     "disk_free_bytes": (
         "free space on the node's disk",
-        lambda s: _disk(s, "free_bytes"),
+        lambda s: _disk_value(s, "free_bytes"),
     ),
-    "disk_bytes": ("size of the node's disk", lambda s: _disk(s, "total_bytes")),
+    "disk_bytes": ("size of the node's disk", lambda s: _disk_value(s, "total_bytes")),
 }
 """Each gauge's help text, and a function that reads its value from the node's status.
 """
 
 
-def _disk(status: Status, name: str) -> float:
+def _disk_value(status: Status, name: str) -> float:
     return status["disk"][name] if status["disk"] else nan
 
 
@@ -184,7 +184,7 @@ class NodeCollector(Collector):
 
 def _counter_families(counters: Counters) -> Iterator[Metric]:
     for family, rows in counters.items():
-        label, text = LABELS[family]
+        label, text = COUNTER_LABELS[family]
         metric = CounterMetricFamily(f"chandlery_{family}", text, labels=[label])
         for value, count in rows.items():
             metric.add_metric([value], count)
@@ -206,7 +206,7 @@ def _histogram_families(histograms: Histograms) -> Iterator[Metric]:
         yield metric
 
 
-def exposition(collector: NodeCollector) -> bytes:
+def render_metrics(collector: NodeCollector) -> bytes:
     """Return the metrics in Prometheus's text format."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(collector)

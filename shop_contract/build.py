@@ -12,9 +12,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-HERE = Path(__file__).resolve().parent
-SOURCE = HERE / "contract" / "Shop.vy"
-ARTIFACT = HERE / "artifact" / "Shop.json"
+PACKAGE_DIR = Path(__file__).resolve().parent
+SOURCE_PATH = PACKAGE_DIR / "contract" / "Shop.vy"
+ARTIFACT_PATH = PACKAGE_DIR / "artifact" / "Shop.json"
 EVM_VERSION = "prague"  # This must match the pragma in the contract's source.
 # The EVM version of a second build, for older chains. That build also runs on Berlin
 # chains, because it uses no opcode that is new in London.
@@ -60,14 +60,14 @@ def main(words: list[str] | None = None) -> int:
         help="exit with code 1 if the artifact is out of date, and write nothing",
     )
     arguments = parser.parse_args(words)
-    text = json.dumps(compile_source(SOURCE.read_text()), indent=1) + "\n"
+    text = json.dumps(compile_source(SOURCE_PATH.read_text()), indent=1) + "\n"
     if arguments.check:
-        if ARTIFACT.read_text() == text:
+        if ARTIFACT_PATH.read_text() == text:
             return 0
-        print(f"{ARTIFACT} does not match {SOURCE}: build it again")
+        print(f"{ARTIFACT_PATH} does not match {SOURCE_PATH}: build it again")
         return 1
-    ARTIFACT.write_text(text)
-    print(f"wrote {ARTIFACT} ({len(text)} bytes)")
+    ARTIFACT_PATH.write_text(text)
+    print(f"wrote {ARTIFACT_PATH} ({len(text)} bytes)")
     return 0
 
 

@@ -10,12 +10,12 @@ from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Any
 
-from chandlery.common.documents import Unreadable, read_json
-from chandlery.common.endpoints import VARIABLE
+from chandlery.common.documents import UnreadableInputError, read_json
+from chandlery.common.endpoints import ENDPOINT_ENV_VAR
 from chandlery.common.node_urls import NODE_HELP, check_genesis, rpc_url
-from chandlery.common.showing import shown_url
+from chandlery.common.showing import redact_url
 from chandlery.shop_contract import demo, page
-from chandlery.shop_contract.jsonrpc import USAGE, ShopError
+from chandlery.shop_contract.jsonrpc import EXIT_USAGE, ShopError
 
 if TYPE_CHECKING:
     from chandlery.shop_contract.rules.catalogue import Catalogue
@@ -74,7 +74,7 @@ def _configure_receipt(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(run=run_receipt)
 
 
-def _configure_owner(deploy: argparse.ArgumentParser) -> None:
+def _add_owner_options(deploy: argparse.ArgumentParser) -> None:
     owner = deploy.add_mutually_exclusive_group(required=True)
     owner.add_argument("--key", type=Path, metavar="FILE", help="the owner's key file")
     owner.add_argument(
@@ -100,7 +100,7 @@ def _configure_deploy(deploy: argparse.ArgumentParser) -> None:
         metavar="URL|DIR",
         help=f"{NODE_HELP} (default: a node of --network, or CHANDLERY_ENDPOINT)",
     )
-    _configure_owner(deploy)
+    _add_owner_options(deploy)
     deploy.add_argument(
         "--moulder",
         action="append",
@@ -135,13 +135,13 @@ def _configure_deploy(deploy: argparse.ArgumentParser) -> None:
         help="the P-256 private key (PEM) that decrypts delivery addresses; it is "
         "created if missing (default with --network: DIR/delivery.pem)",
     )
-    _configure_page_facts(deploy)
-    _configure_limits(deploy)
+    _add_storefront_options(deploy)
+    _add_limit_options(deploy)
     deploy.add_argument("--json", action="store_true", help="print one JSON document")
     deploy.set_defaults(run=run_deploy)
 
 
-def _configure_limits(deploy: argparse.ArgumentParser) -> None:
+def _add_limit_options(deploy: argparse.ArgumentParser) -> None:
     deploy.add_argument(
         "--calls-per-s",
         type=int,
@@ -160,11 +160,11 @@ def _configure_limits(deploy: argparse.ArgumentParser) -> None:
     )
 
 
-def _configure_page_facts(deploy: argparse.ArgumentParser) -> None:
+def _add_storefront_options(deploy: argparse.ArgumentParser) -> None:
     """Add the options for the information that the storefront shows to buyers."""
     deploy.add_argument(
         "--rate",
-        type=_rate,
+        type=_parse_exchange_rate,
         metavar="EUR=2500",
         help="the price of one ether in a currency, which the storefront uses to "
         "show prices",
@@ -182,49 +182,55 @@ def _configure_page_facts(deploy: argparse.ArgumentParser) -> None:
     )
 
 
-def _rate(text: str) -> dict[str, Any]:
-    found = re.fullmatch(r"([A-Za-z]{3})\s*=\s*(\d{1,9}(?:\.\d{1,9})?)", text.strip())
-    if found is None or not float(found[2]):
+def _parse_exchange_rate(text: str) -> dict[str, Any]:
+    match = re.fullmatch(r"([A-Za-z]{3})\s*=\s*(\d{1,9}(?:\.\d{1,9})?)", text.strip())
+    if match is None or not float(match[2]):
         raise argparse.ArgumentTypeError(
             "invalid rate: give a currency and the price of one ether, such as EUR=2500"
         )
-    return {"currency": found[1].upper(), "per_coin": float(found[2])}
+    return {"currency": match[1].upper(), "per_coin": float(match[2])}
 
 
 def run_deploy(arguments: argparse.Namespace) -> int:
     """Deploy and open the shop, and print its address."""
-    from chandlery.common.rpc_limits import PATIENCE_S
+    from chandlery.common.rpc_limits import RETRY_TIMEOUT_S
     from chandlery.shop_contract.deploy import (
-        Opening,
+        InitialShopState,
         deploy_shop,
-        leave_notes,
-        link_of,
+        storefront_url,
+        write_shop_json,
     )
-    from chandlery.shop_contract.jsonrpc import JsonRpc
+    from chandlery.shop_contract.jsonrpc import JsonRpcClient
 
-    owner = _owner(arguments)
-    arguments.network = _network(arguments)
-    endpoint = _endpoint(arguments)
-    if arguments.network is not None and (genesis := _genesis_of(arguments.network)):
+    owner = _load_owner_account(arguments)
+    arguments.network = _network_directory(arguments)
+    endpoint = _resolve_endpoint(arguments)
+    if arguments.network is not None and (
+        genesis := _read_genesis_hash(arguments.network)
+    ):
         check_genesis(endpoint, genesis, arguments.network)
-    opening = Opening(
-        catalogue=_catalogue(arguments),
-        moulders=_addresses(arguments.moulder) or (owner.address,),
-        couriers=_addresses(arguments.courier) or (owner.address,),
-        delivery_key=_delivery_key(arguments),
+    opening = InitialShopState(
+        catalogue=_load_catalogue(arguments),
+        moulders=_parse_addresses(arguments.moulder) or (owner.address,),
+        couriers=_parse_addresses(arguments.courier) or (owner.address,),
+        delivery_key=_load_delivery_key(arguments),
     )
-    report = _silent if arguments.json else _progress
-    rpc = JsonRpc(endpoint, patience_s=PATIENCE_S, calls_per_s=arguments.calls_per_s)
+    report = _discard_progress if arguments.json else _print_progress
+    rpc = JsonRpcClient(
+        endpoint, patience_s=RETRY_TIMEOUT_S, calls_per_s=arguments.calls_per_s
+    )
     deployment = deploy_shop(
         rpc, owner, opening, report, pending_max=arguments.pending_max
     )
     if arguments.network is not None:
-        told = ("rate", "contact", "delivery_days")
-        facts = {name: found for name in told if (found := getattr(arguments, name))}
-        leave_notes(arguments.network, deployment, facts)
+        fact_names = ("rate", "contact", "delivery_days")
+        facts = {
+            name: fact for name in fact_names if (fact := getattr(arguments, name))
+        }
+        write_shop_json(arguments.network, deployment, facts)
     document = asdict(deployment)
     if arguments.network is not None and not arguments.json:
-        document["link"] = link_of(arguments.network)
+        document["link"] = storefront_url(arguments.network)
     if arguments.json:
         print(json.dumps(document, indent=1))
     else:
@@ -235,17 +241,17 @@ def run_deploy(arguments: argparse.Namespace) -> int:
 
 def run_receipt(arguments: argparse.Namespace) -> int:
     """Write an order's receipt to a file."""
-    from chandlery.shop_contract.jsonrpc import JsonRpc
-    from chandlery.shop_contract.receipt import find_shop, make_receipt
+    from chandlery.shop_contract.jsonrpc import JsonRpcClient
+    from chandlery.shop_contract.receipt import find_shop_address, make_receipt
 
-    endpoint = _endpoint(arguments)
+    endpoint = _resolve_endpoint(arguments)
     if arguments.shop is not None:
-        (shop,) = _addresses([arguments.shop])
+        (shop,) = _parse_addresses([arguments.shop])
     else:
-        shop = find_shop(endpoint)
+        shop = find_shop_address(endpoint)
     if not 1 <= arguments.order < 2**256:
-        raise ShopError("--order: orders are numbered from 1", USAGE)
-    receipt = make_receipt(JsonRpc(endpoint), shop, arguments.order)
+        raise ShopError("--order: orders are numbered from 1", EXIT_USAGE)
+    receipt = make_receipt(JsonRpcClient(endpoint), shop, arguments.order)
     arguments.out.write_text(json.dumps(receipt, indent=1) + "\n")
     genesis = (arguments.network or Path()) / "genesis.json"
     print(f"wrote {arguments.out}; verify it offline with:\n")
@@ -254,34 +260,34 @@ def run_receipt(arguments: argparse.Namespace) -> int:
     if not genesis.exists():
         print(
             "\nGet the network's genesis.json from a source that you trust. This "
-            f"node's copy is at {shown_url(endpoint.rstrip('/'))}/genesis.json"
+            f"node's copy is at {redact_url(endpoint.rstrip('/'))}/genesis.json"
         )
     return 0
 
 
 def run_page(arguments: argparse.Namespace) -> int:
     """Write the storefront as one file, and print its hash."""
-    from chandlery.shop_contract.receipt import shop_of
+    from chandlery.shop_contract.receipt import fetch_shop_config
 
-    endpoint = _endpoint(arguments)
+    endpoint = _resolve_endpoint(arguments)
     shop = {"address": arguments.shop}
     if arguments.shop is None:
-        shop = shop_of(endpoint)
-    (shop["address"],) = _addresses([shop["address"]])
+        shop = fetch_shop_config(endpoint)
+    (shop["address"],) = _parse_addresses([shop["address"]])
     for line in page.write_page(endpoint, shop, arguments.node, arguments.out):
         print(line)
     return 0
 
 
-def _silent(line: str) -> None:
+def _discard_progress(line: str) -> None:
     """Discard a progress line, because --json prints only the result."""
 
 
-def _progress(line: str) -> None:
+def _print_progress(line: str) -> None:
     print(line, file=sys.stderr)
 
 
-def _owner(arguments: argparse.Namespace) -> Any:
+def _load_owner_account(arguments: argparse.Namespace) -> Any:
     from chandlery.shop_contract.keys import load_account, load_demo_accounts
 
     if arguments.key is not None:
@@ -290,50 +296,52 @@ def _owner(arguments: argparse.Namespace) -> Any:
     return load_demo_accounts(path)[0]
 
 
-def _network(arguments: argparse.Namespace) -> Path | None:
+def _network_directory(arguments: argparse.Namespace) -> Path | None:
     """Return the directory of the local network on which the shop is deployed, or None.
 
     Normally the directory is given by --network. If --demo-key names a key file, the
     key file's directory is used instead. In that case, the result is None if the
     JSON-RPC endpoint serves a different chain.
     """
-    from chandlery.shop_contract.jsonrpc import JsonRpc
+    from chandlery.shop_contract.jsonrpc import JsonRpcClient
 
     if arguments.demo_key is None:
-        named: Path | None = arguments.network
-        return named
+        network_dir: Path | None = arguments.network
+        return network_dir
     folder: Path = arguments.demo_key.parent
-    if (chain := _genesis_of(folder)) is None:
+    if (chain := _read_genesis_hash(folder)) is None:
         return None
-    endpoint = arguments.rpc or os.environ.get(VARIABLE)
+    endpoint = arguments.rpc or os.environ.get(ENDPOINT_ENV_VAR)
     if endpoint is None:
         return folder
-    first = JsonRpc(rpc_url(endpoint)).call("eth_getBlockByNumber", "0x0", False)
+    first = JsonRpcClient(rpc_url(endpoint)).call("eth_getBlockByNumber", "0x0", False)
     return folder if first["hash"] == chain else None
 
 
-def _genesis_of(network: Path) -> str | None:
+def _read_genesis_hash(network: Path) -> str | None:
     """Return the genesis hash in a network's descriptor.json, if it has one."""
     try:
         return str(read_json(network / "descriptor.json")["chain"]["genesis_hash"])
-    except (Unreadable, LookupError, TypeError):
+    except (UnreadableInputError, LookupError, TypeError):
         return None
 
 
-def _endpoint(arguments: argparse.Namespace) -> str:
+def _resolve_endpoint(arguments: argparse.Namespace) -> str:
     try:
-        return _named_endpoint(arguments)
-    except Unreadable as error:
-        raise ShopError(str(error), USAGE) from None
+        return _endpoint_from_arguments(arguments)
+    except UnreadableInputError as error:
+        raise ShopError(str(error), EXIT_USAGE) from None
 
 
-def _named_endpoint(arguments: argparse.Namespace) -> str:
+def _endpoint_from_arguments(arguments: argparse.Namespace) -> str:
     if arguments.rpc is not None:
         return rpc_url(arguments.rpc)
     if arguments.network is None:
-        if VARIABLE in os.environ:
-            return rpc_url(os.environ[VARIABLE])
-        raise ShopError(f"give a node's URL with --rpc URL or {VARIABLE}", USAGE)
+        if ENDPOINT_ENV_VAR in os.environ:
+            return rpc_url(os.environ[ENDPOINT_ENV_VAR])
+        raise ShopError(
+            f"give a node's URL with --rpc URL or {ENDPOINT_ENV_VAR}", EXIT_USAGE
+        )
     if (arguments.network / "genesis.json").exists():
         return rpc_url(str(arguments.network))
     # A directory of manifests has a descriptor, but no nodes.
@@ -342,12 +350,12 @@ def _named_endpoint(arguments: argparse.Namespace) -> str:
         endpoint = read_json(path)["endpoints"][0]["url"]
     except (ValueError, LookupError, TypeError):
         raise ShopError(
-            f"{path} names no endpoint: is this a network's directory?", USAGE
+            f"{path} names no endpoint: is this a network's directory?", EXIT_USAGE
         ) from None
     return str(endpoint)
 
 
-def _catalogue(arguments: argparse.Namespace) -> "Catalogue":
+def _load_catalogue(arguments: argparse.Namespace) -> "Catalogue":
     from chandlery.shop_contract.rules.catalogue import (
         default_catalogue,
         parse_catalogue,
@@ -359,47 +367,51 @@ def _catalogue(arguments: argparse.Namespace) -> "Catalogue":
     else:
         try:
             catalogue = parse_catalogue(read_json(arguments.catalogue))
-        except Unreadable as error:
-            raise ShopError(str(error), USAGE) from None
+        except UnreadableInputError as error:
+            raise ShopError(str(error), EXIT_USAGE) from None
         except ValueError as error:
-            raise ShopError(f"{arguments.catalogue}: {error}", USAGE) from None
+            raise ShopError(f"{arguments.catalogue}: {error}", EXIT_USAGE) from None
     if arguments.stock is None:
         return catalogue
     if not 0 <= arguments.stock <= MAX_STOCK:
-        raise ShopError(f"--stock must be between 0 and {MAX_STOCK}", USAGE)
+        raise ShopError(f"--stock must be between 0 and {MAX_STOCK}", EXIT_USAGE)
     skus = {d: replace(s, stock=arguments.stock) for d, s in catalogue.skus.items()}
     return replace(catalogue, skus=skus)
 
 
-def _addresses(texts: list[str]) -> tuple[str, ...]:
+def _parse_addresses(texts: list[str]) -> tuple[str, ...]:
     from eth_utils.address import is_hex_address, to_checksum_address
 
-    found = []
+    addresses = []
     for text in map(str.strip, texts):
         if not is_hex_address(text):
             # Text that does not look like an address may be a private key, so keep it
             # out of the error message.
             is_short = len(text) <= 42 and text.startswith("0x")
-            said = text if is_short else "the value"
-            raise ShopError(f"{said} is not an address (0x and 40 hex digits)", USAGE)
+            label = text if is_short else "the value"
+            raise ShopError(
+                f"{label} is not an address (0x and 40 hex digits)", EXIT_USAGE
+            )
         digits, address = text[-40:], to_checksum_address(text)
         if digits not in (digits.lower(), digits.upper(), address[2:]):
             raise ShopError(
                 f"{text} is mistyped: its EIP-55 checksum is wrong; copy it again",
-                USAGE,
+                EXIT_USAGE,
             )
-        found.append(address)
-    return tuple(found)
+        addresses.append(address)
+    return tuple(addresses)
 
 
-def _delivery_key(arguments: argparse.Namespace) -> bytes | None:
+def _load_delivery_key(arguments: argparse.Namespace) -> bytes | None:
     path: Path | None = arguments.delivery_key
     if path is None and arguments.network is not None:
         path = arguments.network / "delivery.pem"
     if path is None:
-        _progress("no --delivery-key: customers cannot encrypt their addresses yet")
+        _print_progress(
+            "no --delivery-key: customers cannot encrypt their addresses yet"
+        )
         return None
-    from chandlery.common.keystore import public_bytes
+    from chandlery.common.keystore import public_key_bytes
     from chandlery.shop_contract.keys import load_or_make_delivery_key
 
-    return public_bytes(load_or_make_delivery_key(path).public_key())
+    return public_key_bytes(load_or_make_delivery_key(path).public_key())

@@ -16,25 +16,25 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from chandlery.common.documents import read_json
-from chandlery.common.installed import PYTHON_MODULE
+from chandlery.common.installed import RUN_MODULE_COMMAND
 from chandlery.shop_contract.jsonrpc import ShopError
 
 if TYPE_CHECKING:
     from eth_account.signers.local import LocalAccount
 
-    from chandlery.shop_contract.jsonrpc import JsonRpc
+    from chandlery.shop_contract.jsonrpc import JsonRpcClient
 
-PURSE = "chandlery demo purse"
+FAUCET_KEY_SEED = "chandlery demo purse"
 """The private key of the demo's faucet account is the hash of this text, so the key is
 public. The storefront funds new demo accounts from the faucet.
 """
-PURSE_WEI = 1_000 * 10**18
-PLACE_GAS = 400_000
-STEP_GAS = 150_000
+FAUCET_BALANCE_WEI = 1_000 * 10**18
+PLACE_ORDER_GAS = 400_000
+ORDER_ACTION_GAS = 150_000
 TRANSFER_GAS = 21_000
 # Each sample order has a design, a quantity, a delivery address, and the fulfilment
 # steps that the demo performs on it.
-ORDERS = (
+SAMPLE_ORDERS = (
     ((0, 1, 1), 2, "Ada Wick\n12 Tallow Lane\nBeeswax", ("mould", "ship")),
     ((3, 2, 4), 1, "Grace Taper\n3 Snuffer Row\nStearin", ("mould",)),
     ((1, 0, 2), 6, "Alan Flint\n7 Match Street\nTinder", ()),
@@ -72,35 +72,35 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Run the demo until Ctrl-C, and then stop and remove its network."""
-    kept: Path | None = arguments.dir
-    if kept is None and arguments.leave_up:
+    data_dir: Path | None = arguments.dir
+    if data_dir is None and arguments.leave_up:
         raise ShopError(
             "--leave-up needs --dir, so that you can stop the network later", 2
         )
-    directory = kept or Path(tempfile.mkdtemp(prefix="chandlery-demo-")) / "network"
+    directory = data_dir or Path(tempfile.mkdtemp(prefix="chandlery-demo-")) / "network"
     stop = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
     try:
         count = arguments.validators
-        _chandlery(
+        _run_chandlery(
             *("network", "up", str(directory), "--p2p-port", "0"),
             *("--rpc-port", str(arguments.rpc_port)),
             *(() if count is None else ("--validators", str(count))),
         )
-        _open_shop(directory)
+        _deploy_demo_shop(directory)
         _print_urls(directory)
         if not arguments.leave_up:
-            _wait(stop)
+            _wait_for_interrupt(stop)
     finally:
         if not arguments.leave_up:
             if (directory / "control.sock").exists():
-                _chandlery("network", "down", str(directory))
-            if kept is None:
+                _run_chandlery("network", "down", str(directory))
+            if data_dir is None:
                 shutil.rmtree(directory.parent, ignore_errors=True)
     return 0
 
 
-def _wait(stop: threading.Event) -> None:
+def _wait_for_interrupt(stop: threading.Event) -> None:
     try:
         print("Ctrl-C stops all nodes.", flush=True)
         stop.wait()
@@ -108,84 +108,97 @@ def _wait(stop: threading.Event) -> None:
         print()
 
 
-def _chandlery(*words: str) -> None:
-    command = [*PYTHON_MODULE, "chandlery", *words]
-    ended = subprocess.run(command, capture_output=True, text=True, check=False)
-    if ended.returncode:
-        said = ended.stderr.strip().removeprefix("chandlery: ")
-        raise ShopError(f"`chandlery {' '.join(words)}` failed: {said}")
+def _run_chandlery(*cli_args: str) -> None:
+    command = [*RUN_MODULE_COMMAND, "chandlery", *cli_args]
+    completed = subprocess.run(command, capture_output=True, text=True, check=False)
+    if completed.returncode:
+        error_text = completed.stderr.strip().removeprefix("chandlery: ")
+        raise ShopError(f"`chandlery {' '.join(cli_args)}` failed: {error_text}")
 
 
-def _open_shop(directory: Path) -> None:
-    from chandlery.common.keystore import public_bytes
-    from chandlery.shop_contract.deploy import Opening, deploy_shop, leave_notes
-    from chandlery.shop_contract.jsonrpc import JsonRpc
+def _deploy_demo_shop(directory: Path) -> None:
+    from chandlery.common.keystore import public_key_bytes
+    from chandlery.shop_contract.deploy import (
+        InitialShopState,
+        deploy_shop,
+        write_shop_json,
+    )
+    from chandlery.shop_contract.jsonrpc import JsonRpcClient
     from chandlery.shop_contract.keys import (
         load_demo_accounts,
         load_or_make_delivery_key,
     )
-    from chandlery.shop_contract.rules.catalogue import PAGE_FACTS, default_catalogue
+    from chandlery.shop_contract.rules.catalogue import (
+        DEFAULT_STOREFRONT_INFO,
+        default_catalogue,
+    )
 
-    rpc = JsonRpc(_endpoints(directory)[0])
+    rpc = JsonRpcClient(_read_endpoint_urls(directory)[0])
     owner, *customers = load_demo_accounts(directory / "accounts.json")
-    key = public_bytes(
+    key = public_key_bytes(
         load_or_make_delivery_key(directory / "delivery.pem").public_key()
     )
     staff = (owner.address,)
-    opening = Opening(default_catalogue(), staff, staff, key)
-    deployment = deploy_shop(rpc, owner, opening, _say)
-    _place_orders(rpc, bytes.fromhex(deployment.address[2:]), (owner, customers), key)
-    fill_purse(rpc, customers[-1])
-    leave_notes(directory, deployment, PAGE_FACTS)
+    opening = InitialShopState(default_catalogue(), staff, staff, key)
+    deployment = deploy_shop(rpc, owner, opening, _print_progress)
+    _place_sample_orders(
+        rpc, bytes.fromhex(deployment.address[2:]), (owner, customers), key
+    )
+    fund_faucet(rpc, customers[-1])
+    write_shop_json(directory, deployment, DEFAULT_STOREFRONT_INFO)
 
 
-def _place_orders(
-    rpc: "JsonRpc",
+def _place_sample_orders(
+    rpc: "JsonRpcClient",
     shop: bytes,
-    people: "tuple[LocalAccount, list[LocalAccount]]",
+    accounts: "tuple[LocalAccount, list[LocalAccount]]",
     key: bytes,
 ) -> None:
     """Place a few orders as sample data."""
     from chandlery.shop_contract.artifact import encode_call
-    from chandlery.shop_contract.deploy import Sender
-    from chandlery.shop_contract.keys import seal
+    from chandlery.shop_contract.deploy import TransactionSender
+    from chandlery.shop_contract.keys import encrypt_delivery
     from chandlery.shop_contract.rules.catalogue import Design, default_catalogue
 
-    owner, customers = people
-    shopkeeper = Sender(rpc, owner, 60.0)
+    owner, customers = accounts
+    shopkeeper = TransactionSender(rpc, owner, 60.0)
     skus = default_catalogue().skus
-    for number, (design, quantity, address, steps) in enumerate(ORDERS, start=1):
+    for number, (design, quantity, address, steps) in enumerate(SAMPLE_ORDERS, start=1):
         buyer = customers[(number - 1) % len(customers)]
         price = skus[Design(*design)].price
-        envelope = seal(address, key, shop + bytes.fromhex(buyer.address[2:]))
-        placing = (*design, quantity, price, secrets.token_bytes(32), envelope)
-        sender = Sender(rpc, buyer, 60.0)
-        call = encode_call("place", *placing)
-        sender.receipt(sender.send(shop, call, PLACE_GAS, price * quantity))
+        envelope = encrypt_delivery(
+            address, key, shop + bytes.fromhex(buyer.address[2:])
+        )
+        order_args = (*design, quantity, price, secrets.token_bytes(32), envelope)
+        sender = TransactionSender(rpc, buyer, 60.0)
+        call = encode_call("place", *order_args)
+        sender.receipt(sender.send(shop, call, PLACE_ORDER_GAS, price * quantity))
         for step in steps:
-            sent = shopkeeper.send(shop, encode_call(step, number), STEP_GAS)
+            sent = shopkeeper.send(shop, encode_call(step, number), ORDER_ACTION_GAS)
             shopkeeper.receipt(sent)
 
 
-def fill_purse(rpc: "JsonRpc", giver: "LocalAccount") -> None:
+def fund_faucet(rpc: "JsonRpcClient", giver: "LocalAccount") -> None:
     """Fund the demo's faucet account, from which the storefront gives play money to new
     visitors.
     """
     from eth_account import Account
 
     from chandlery.common.ethereum.keccak import keccak256
-    from chandlery.shop_contract.deploy import Sender
+    from chandlery.shop_contract.deploy import TransactionSender
 
-    purse = Account.from_key(keccak256(PURSE.encode())).address
-    sender = Sender(rpc, giver, 60.0)
-    sent = sender.send(bytes.fromhex(purse[2:]), b"", TRANSFER_GAS, PURSE_WEI)
+    purse_address = Account.from_key(keccak256(FAUCET_KEY_SEED.encode())).address
+    sender = TransactionSender(rpc, giver, 60.0)
+    sent = sender.send(
+        bytes.fromhex(purse_address[2:]), b"", TRANSFER_GAS, FAUCET_BALANCE_WEI
+    )
     sender.receipt(sent)
 
 
 def _print_urls(directory: Path) -> None:
-    from chandlery.shop_contract.deploy import link_of
+    from chandlery.shop_contract.deploy import storefront_url
 
-    endpoints = _endpoints(directory)
+    endpoints = _read_endpoint_urls(directory)
     accounts: list[dict[str, Any]] = read_json(directory / "accounts.json")
     print(f"\nThe shop is open on a chain of {len(endpoints)} validators.\n")
     print(f"  look around     {endpoints[0]}/shop/")
@@ -194,15 +207,15 @@ def _print_urls(directory: Path) -> None:
     print(
         "\nThis link is for sharing. It also identifies the chain and the contract:\n"
     )
-    print(f"  {link_of(directory)}")
+    print(f"  {storefront_url(directory)}")
     print(f"\nThe order board decrypts addresses with {directory / 'delivery.pem'}.")
     print("These keys are only for this demo: never send real funds to them.")
 
 
-def _endpoints(directory: Path) -> list[str]:
+def _read_endpoint_urls(directory: Path) -> list[str]:
     descriptor = read_json(directory / "descriptor.json")
     return [endpoint["url"] for endpoint in descriptor["endpoints"]]
 
 
-def _say(line: str) -> None:
+def _print_progress(line: str) -> None:
     print(line, file=sys.stderr)

@@ -17,24 +17,31 @@ from urllib.parse import urlencode
 from eth_account.signers.local import LocalAccount
 from eth_utils.address import to_canonical_address, to_checksum_address
 
-from chandlery.common.documents import Unreadable, read_json
+from chandlery.common.documents import UnreadableInputError, read_json
 from chandlery.shop_contract.artifact import encode_call, load_artifact
-from chandlery.shop_contract.jsonrpc import JsonRpc, RpcRefusal, ShopError, quantity
+from chandlery.shop_contract.jsonrpc import (
+    JsonRpcClient,
+    RpcRejectedError,
+    ShopError,
+    call_for_quantity,
+)
 from chandlery.shop_contract.rules.catalogue import Catalogue, OptionKind
-from chandlery.shop_contract.rules.reasons import MAX_CHANGES
+from chandlery.shop_contract.rules.reasons import MAX_CHANGES_PER_CALL
 
 DEPLOY_GAS = 5_000_000
 CALL_GAS = 200_000
-CHANGE_GAS = 35_000  # Additional gas for each price or stock change in a batched call.
-POLL_S = 0.1
-NEWER_OPCODES = "0x5f5f5f5e5f5ff3"
+GAS_PER_CHANGE = (
+    35_000  # Additional gas for each price or stock change in a batched call.
+)
+RECEIPT_POLL_S = 0.1
+CANCUN_PROBE_CODE = "0x5f5f5f5e5f5ff3"
 """Contract creation code that uses PUSH0 (Shanghai) and MCOPY (Cancun) and deploys
 nothing. Calling it tests whether a chain supports these opcodes.
 """
 
 
 @dataclass(frozen=True)
-class Opening:
+class InitialShopState:
     """The initial state of the shop. Accounts are checksummed addresses."""
 
     catalogue: Catalogue
@@ -55,20 +62,20 @@ class Deployment:
     gas_used: int
 
 
-Report = Callable[[str], None]
+ProgressCallback = Callable[[str], None]
 
 
-def opening_calls(opening: Opening) -> Iterator[tuple[bytes, int]]:
+def setup_calls(opening: InitialShopState) -> Iterator[tuple[bytes, int]]:
     """Yield (call data, gas limit) for each call that sets up a new shop."""
     catalogue = opening.catalogue
     for position, kind in enumerate(OptionKind):
-        for name in catalogue.names(kind):
+        for name in catalogue.option_names(kind):
             yield encode_call("add_option", position, name), CALL_GAS
     skus = [sku for _, sku in sorted(catalogue.skus.items())]
-    for first in range(0, len(skus), MAX_CHANGES):
-        page = skus[first : first + MAX_CHANGES]
+    for first in range(0, len(skus), MAX_CHANGES_PER_CALL):
+        page = skus[first : first + MAX_CHANGES_PER_CALL]
         designs = [(s.design.shape, s.design.size, s.design.scent) for s in page]
-        gas = CALL_GAS + CHANGE_GAS * len(page)
+        gas = CALL_GAS + GAS_PER_CHANGE * len(page)
         prices = [(*d, s.price) for d, s in zip(designs, page, strict=True)]
         yield encode_call("set_prices", prices), gas
         stocks = [(*d, s.stock) for d, s in zip(designs, page, strict=True)]
@@ -84,23 +91,23 @@ def opening_calls(opening: Opening) -> Iterator[tuple[bytes, int]]:
 
 
 def deploy_shop(
-    rpc: JsonRpc,
+    rpc: JsonRpcClient,
     owner: LocalAccount,
-    opening: Opening,
-    report: Report,
+    opening: InitialShopState,
+    report: ProgressCallback,
     timeout_s: float = 60.0,
     pending_max: int = 0,
 ) -> Deployment:
     """Deploy and set up a shop. Raises ShopError, which says which step failed. If
     `pending_max` is set, at most that many transactions are pending at a time.
     """
-    sender = Sender(rpc, owner, timeout_s)
+    sender = TransactionSender(rpc, owner, timeout_s)
     report(f"deploying the contract as {owner.address} on chain {sender.chain_id}")
     try:
         code = creation_code(rpc)
-        gas = sender.gas_for(b"", code, DEPLOY_GAS)
+        gas = sender.gas_limit_for(b"", code, DEPLOY_GAS)
         created = sender.receipt(sender.send(b"", code, gas))
-    except RpcRefusal as refusal:
+    except RpcRejectedError as refusal:
         if "insufficient funds" not in str(refusal):
             raise
         raise ShopError(
@@ -108,11 +115,11 @@ def deploy_shop(
             "the accounts in accounts.json are funded"
         ) from None
     address = to_checksum_address(created["contractAddress"])
-    calls = list(opening_calls(opening))
+    calls = list(setup_calls(opening))
     report(f"opening the shop at {address}: {len(calls)} transactions")
     try:
         contract = to_canonical_address(address)
-        receipts = [created, *_set_up(sender, contract, calls, pending_max)]
+        receipts = [created, *_send_setup_calls(sender, contract, calls, pending_max)]
     except ShopError as error:
         raise ShopError(
             f"the contract at {address} is deployed but not fully set up: {error}. "
@@ -128,16 +135,19 @@ def deploy_shop(
     )
 
 
-def _set_up(
-    sender: "Sender", shop: bytes, calls: list[tuple[bytes, int]], pending_max: int
+def _send_setup_calls(
+    sender: "TransactionSender",
+    shop: bytes,
+    calls: list[tuple[bytes, int]],
+    pending_max: int,
 ) -> Iterator[dict[str, Any]]:
     """Send the setup calls, each as (call data, gas limit), and yield the receipts."""
-    if sender.gas_for(shop, *calls[0]) > calls[0][1]:
+    if sender.gas_limit_for(shop, *calls[0]) > calls[0][1]:
         # This chain charges more for storage, as `geth --dev` does. A call can only be
         # estimated once the calls before it have been executed.
         for call, gas in calls:
             yield sender.receipt(
-                sender.send(shop, call, sender.gas_for(shop, call, gas))
+                sender.send(shop, call, sender.gas_limit_for(shop, call, gas))
             )
         return
     size = pending_max if pending_max > 0 else len(calls)
@@ -146,40 +156,42 @@ def _set_up(
         yield from map(sender.receipt, hashes)
 
 
-def creation_code(rpc: JsonRpc) -> bytes:
+def creation_code(rpc: JsonRpcClient) -> bytes:
     """Return the contract's creation code: the normal build if the chain supports the
     Cancun opcodes, and otherwise the build for older EVMs.
     """
     artifact = load_artifact()
     try:
-        rpc.call("eth_call", {"data": NEWER_OPCODES}, "latest")
-    except RpcRefusal:
+        rpc.call("eth_call", {"data": CANCUN_PROBE_CODE}, "latest")
+    except RpcRejectedError:
         return artifact.older_bytecode
     return artifact.bytecode
 
 
-class Sender:
+class TransactionSender:
     """Signs and sends one account's transactions, tracking the nonce locally."""
 
-    def __init__(self, rpc: JsonRpc, account: LocalAccount, timeout_s: float) -> None:
+    def __init__(
+        self, rpc: JsonRpcClient, account: LocalAccount, timeout_s: float
+    ) -> None:
         self._rpc = rpc
         self._account = account
         self._timeout_s = timeout_s
-        self.chain_id = quantity(rpc, "eth_chainId")
-        self._nonce = quantity(
+        self.chain_id = call_for_quantity(rpc, "eth_chainId")
+        self._nonce = call_for_quantity(
             rpc, "eth_getTransactionCount", account.address, "pending"
         )
         block = rpc.call("eth_getBlockByNumber", "latest", False)
         if "baseFeePerGas" not in block:  # The chain predates EIP-1559 (London).
-            self._fees = {"gasPrice": quantity(rpc, "eth_gasPrice")}
+            self._fees = {"gasPrice": call_for_quantity(rpc, "eth_gasPrice")}
             return
-        tip = quantity(rpc, "eth_maxPriorityFeePerGas")
+        tip = call_for_quantity(rpc, "eth_maxPriorityFeePerGas")
         # The base fee rises by at most an eighth per block. Offering twice the current
         # base fee is therefore enough even after several full blocks.
-        most = 2 * int(block["baseFeePerGas"], 16) + tip
-        self._fees = {"maxFeePerGas": most, "maxPriorityFeePerGas": tip}
+        max_fee = 2 * int(block["baseFeePerGas"], 16) + tip
+        self._fees = {"maxFeePerGas": max_fee, "maxPriorityFeePerGas": tip}
 
-    def gas_for(self, to: bytes, data: bytes, usual: int) -> int:
+    def gas_limit_for(self, to: bytes, data: bytes, usual: int) -> int:
         """Return a transaction's usual gas limit, or the node's estimate with a margin
         if that limit is too low.
         """
@@ -187,7 +199,7 @@ class Sender:
         if to:
             request["to"] = f"0x{to.hex()}"
         try:
-            needed = quantity(self._rpc, "eth_estimateGas", request)
+            needed = call_for_quantity(self._rpc, "eth_estimateGas", request)
         except ShopError:
             return usual  # Sending the transaction reports what is wrong with it.
         return usual if needed <= usual else needed + needed // 10
@@ -214,17 +226,17 @@ class Sender:
         """Wait for a transaction's receipt. Raises ShopError on failure or timeout."""
         deadline = time.monotonic() + self._timeout_s
         while time.monotonic() < deadline:
-            found = self._rpc.call("eth_getTransactionReceipt", transaction_hash)
-            if found is not None:
-                return self._checked(found)
-            time.sleep(POLL_S)
+            tx_receipt = self._rpc.call("eth_getTransactionReceipt", transaction_hash)
+            if tx_receipt is not None:
+                return self._require_success(tx_receipt)
+            time.sleep(RECEIPT_POLL_S)
         raise ShopError(
             f"{transaction_hash} was not included in a block within "
             f"{self._timeout_s:.0f} s: check with `chandlery status` that the network "
             "produces blocks"
         )
 
-    def _checked(self, receipt: dict[str, Any]) -> dict[str, Any]:
+    def _require_success(self, receipt: dict[str, Any]) -> dict[str, Any]:
         if int(receipt["status"], 16) == 1:
             return receipt
         spent = int(receipt["gasUsed"], 16)
@@ -233,7 +245,7 @@ class Sender:
         )
 
 
-def _network_facts(network: Path) -> dict[str, Any]:
+def _storefront_network_info(network: Path) -> dict[str, Any]:
     """Return the network's genesis hash and list of nodes, for the storefront.
 
     The storefront queries these nodes, and verifies their proofs against the genesis
@@ -255,11 +267,11 @@ def _network_facts(network: Path) -> dict[str, Any]:
                 for e in descriptor["endpoints"]
             ],
         }
-    except (Unreadable, LookupError, TypeError):
+    except (UnreadableInputError, LookupError, TypeError):
         return {"nodes": []}
 
 
-def leave_notes(
+def write_shop_json(
     network: Path, deployment: Deployment, facts: Mapping[str, Any] | None = None
 ) -> None:
     """Write the file `shop.json`, which gives the storefront the contract's address.
@@ -270,7 +282,7 @@ def leave_notes(
     note: dict[str, Any] = {
         "address": deployment.address.lower(),
         "block": deployment.block,
-        **_network_facts(network),
+        **_storefront_network_info(network),
         **(facts or {}),
     }
     text = json.dumps(note) + "\n"
@@ -279,7 +291,7 @@ def leave_notes(
         (folder / "shop.json").write_text(text)
 
 
-def link_of(network: Path) -> str:
+def storefront_url(network: Path) -> str:
     """Return a shareable storefront URL.
 
     The URL contains the genesis hash and the contract address, so that a node cannot
@@ -287,6 +299,6 @@ def link_of(network: Path) -> str:
     """
     note = read_json(network / "shop.json")
     query = {"genesis": note.get("genesis"), "shop": note["address"]}
-    known = {name: value for name, value in query.items() if value}
+    set_params = {name: value for name, value in query.items() if value}
     node = next((node["url"] for node in note["nodes"]), "")
-    return f"{node}/shop/?{urlencode(known)}"
+    return f"{node}/shop/?{urlencode(set_params)}"

@@ -6,19 +6,19 @@ import re
 import time
 from typing import Any
 
-from chandlery.common.documents import Unreadable
-from chandlery.common.endpoints import endpoint_url
-from chandlery.common.jsonrpc import NoAnswer, RpcAnswerError, call
+from chandlery.common.documents import UnreadableInputError
+from chandlery.common.endpoints import parse_endpoint_url
+from chandlery.common.jsonrpc import NoResponseError, RpcResponseError, call
 from chandlery.common.rpc_limits import (
-    PASSING,
-    TOO_MANY_REQUESTS,
+    HTTP_TOO_MANY_REQUESTS,
+    TRANSIENT_LIMITS,
     Backoff,
-    Pace,
-    limit_of,
+    CallRateLimiter,
+    classify_limit_error,
 )
-from chandlery.common.showing import shown_url
+from chandlery.common.showing import redact_url
 
-_QUANTITY = re.compile(r"0x[0-9a-fA-F]{1,64}")
+_HEX_QUANTITY_PATTERN = re.compile(r"0x[0-9a-fA-F]{1,64}")
 
 
 class ShopError(Exception):
@@ -29,11 +29,11 @@ class ShopError(Exception):
         self.exit_code = exit_code
 
 
-USAGE = 2
-REFUSED_FOR_SAFETY = 3
+EXIT_USAGE = 2
+EXIT_REFUSED_FOR_SAFETY = 3
 
 
-class RpcRefusal(ShopError):
+class RpcRejectedError(ShopError):
     """The node returned a JSON-RPC error. `data` is the error's hex payload, such as a
     contract's revert data.
     """
@@ -43,7 +43,7 @@ class RpcRefusal(ShopError):
         self.data = data if isinstance(data, str) else ""
 
 
-class JsonRpc:
+class JsonRpcClient:
     """A client for one endpoint. `timeout_s` applies to each request.
 
     A call waits up to `patience_s` for a rate limit or a full transaction pool to pass.
@@ -57,62 +57,69 @@ class JsonRpc:
         patience_s: float = 0.0,
         calls_per_s: int = 0,
     ) -> None:
-        self._patience_s = patience_s
-        self._pace = Pace(calls_per_s) if calls_per_s > 0 else None
+        self._retry_timeout_s = patience_s
+        self._rate_limiter = CallRateLimiter(calls_per_s) if calls_per_s > 0 else None
         try:
-            self.url = endpoint_url(url)
-        except Unreadable as error:
-            raise ShopError(str(error), USAGE) from None
-        self._shown = shown_url(url)
+            self.url = parse_endpoint_url(url)
+        except UnreadableInputError as error:
+            raise ShopError(str(error), EXIT_USAGE) from None
+        self._redacted_url = redact_url(url)
         self._timeout_s = timeout_s
 
     def call(self, method: str, *parameters: object) -> Any:
         """Call a method and return its result.
 
-        Raises RpcRefusal for an error response, and ShopError if the endpoint is
+        Raises RpcRejectedError for an error response, and ShopError if the endpoint is
         unreachable.
         """
         try:
-            return self._patiently(method, parameters)
-        except RpcAnswerError as error:
-            refused = f"{self._shown} refused {method}: {error.message}"
-            raise RpcRefusal(refused, error.data) from None
-        except NoAnswer as error:
-            raise ShopError(self._explained(error)) from None
+            return self._call_with_retries(method, parameters)
+        except RpcResponseError as error:
+            refused = f"{self._redacted_url} refused {method}: {error.message}"
+            raise RpcRejectedError(refused, error.data) from None
+        except NoResponseError as error:
+            raise ShopError(self._describe_error(error)) from None
 
-    def _patiently(self, method: str, parameters: tuple[object, ...]) -> Any:
-        backoff = Backoff(self._patience_s)
+    def _call_with_retries(self, method: str, parameters: tuple[object, ...]) -> Any:
+        backoff = Backoff(self._retry_timeout_s)
         while True:
-            if self._pace is not None:
-                time.sleep(self._pace.wait_s())
-                self._pace.sent()
+            if self._rate_limiter is not None:
+                time.sleep(self._rate_limiter.required_wait_s())
+                self._rate_limiter.record_sent()
             try:
                 return call(self.url, method, *parameters, timeout_s=self._timeout_s)
-            except (RpcAnswerError, NoAnswer) as error:
-                is_passing = error.status == TOO_MANY_REQUESTS or (
-                    isinstance(error, RpcAnswerError)
-                    and limit_of(error.code, error.message) in PASSING
+            except (RpcResponseError, NoResponseError) as error:
+                is_passing = error.status == HTTP_TOO_MANY_REQUESTS or (
+                    isinstance(error, RpcResponseError)
+                    and classify_limit_error(error.code, error.message)
+                    in TRANSIENT_LIMITS
                 )
-                wait_s = backoff.wait_s(error.retry_after_s)
+                wait_s = backoff.next_wait_s(error.retry_after_s)
                 if not is_passing or wait_s is None:
                     raise
             time.sleep(wait_s)
 
-    def _explained(self, error: NoAnswer) -> str:
-        if error.status == TOO_MANY_REQUESTS:
-            return f"{self._shown} answers HTTP 429: its rate limit is used up"
+    def _describe_error(self, error: NoResponseError) -> str:
+        if error.status == HTTP_TOO_MANY_REQUESTS:
+            return f"{self._redacted_url} answers HTTP 429: its rate limit is used up"
         if error.status:
-            return f"{self._shown} answers HTTP {error.status}: does it speak JSON-RPC?"
+            return (
+                f"{self._redacted_url} answers HTTP {error.status}: does it speak "
+                "JSON-RPC?"
+            )
         if error.reason:
-            return f"{self._shown} does not answer ({error.reason}): is the network up?"
-        said = str(error)
-        is_whole = "speak JSON-RPC" in said
-        return said if is_whole else f"it does not speak JSON-RPC: {said}"
+            return (
+                f"{self._redacted_url} does not answer ({error.reason}): is the "
+                "network up?"
+            )
+        message = str(error)
+        is_explained = "speak JSON-RPC" in message
+        return message if is_explained else f"it does not speak JSON-RPC: {message}"
 
 
-def quantity(rpc: JsonRpc, method: str, *parameters: object) -> int:
+def call_for_quantity(rpc: JsonRpcClient, method: str, *parameters: object) -> int:
     """Call a method that returns a hex quantity. Raises ShopError for other results."""
     answer = rpc.call(method, *parameters)
-    if not isinstance(answer, str) or not _QUANTITY.fullmatch(answer):
+    if not isinstance(answer, str) or not _HEX_QUANTITY_PATTERN.fullmatch(answer):
         raise ShopError(f"{method} did not return a number: is it an Ethereum node?")
     return int(answer, 16)

@@ -14,7 +14,7 @@ it. There are two kinds, with field sizes in bytes:
     02 | SHA-256 of a sealed envelope, 32 | URL at which that envelope is stored
 
 The AES key is HKDF-SHA256 of the ECDH secret, with both public keys as the salt and
-`_LABEL` as the info. Each key is used once, so the nonce is all zeros. The text is
+`_KDF_LABEL` as the info. Each key is used once, so the nonce is all zeros. The text is
 padded to a multiple of 64 bytes to hide its exact length. The shop and the buyer are
 authenticated as associated data, so an envelope copied into another buyer's order fails
 to decrypt. A browser can do all of this with WebCrypto.
@@ -37,10 +37,24 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from eth_account import Account
 from eth_account.signers.local import LocalAccount
 
-from chandlery.common.documents import Unreadable, decode_text, parse_json, read_bytes
-from chandlery.common.keystore import delivery_key, private_keys, public_bytes, read_key
-from chandlery.common.passwords import ask, from_environment, spellings
-from chandlery.shop_contract.jsonrpc import USAGE, ShopError
+from chandlery.common.documents import (
+    UnreadableInputError,
+    decode_text,
+    parse_json,
+    read_bytes,
+)
+from chandlery.common.keystore import (
+    load_delivery_key,
+    parse_private_keys,
+    public_key_bytes,
+    read_key,
+)
+from chandlery.common.passwords import (
+    candidate_encodings,
+    from_environment,
+    prompt_password,
+)
+from chandlery.shop_contract.jsonrpc import EXIT_USAGE, ShopError
 from chandlery.shop_contract.rules.reasons import MAX_DELIVERY_BYTES
 
 
@@ -48,23 +62,29 @@ def load_account(path: Path) -> LocalAccount:
     """Load the account in a key file. Raises ShopError."""
 
     def password() -> Sequence[bytes]:
-        given = from_environment()
-        return spellings(ask(f"password of {path}: ")) if given is None else given
+        env_password = from_environment()
+        return (
+            candidate_encodings(prompt_password(f"password of {path}: "))
+            if env_password is None
+            else env_password
+        )
 
-    _must_exist(path)
+    _require_key_file(path)
     try:
         account: LocalAccount = Account.from_key(read_key(path, password))
-    except Unreadable as error:
-        raise _refusal("no usable key", error) from None
+    except UnreadableInputError as error:
+        raise _to_shop_error("no usable key", error) from None
     return account
 
 
 def load_demo_accounts(path: Path) -> list[LocalAccount]:
     """Load the accounts in a local network's accounts.json. Raises ShopError."""
     try:
-        keys = private_keys(parse_json(_private_text(path), str(path)), str(path))
-    except Unreadable as error:
-        raise _refusal("invalid accounts file", error) from None
+        keys = parse_private_keys(
+            parse_json(_read_private_file(path), str(path)), str(path)
+        )
+    except UnreadableInputError as error:
+        raise _to_shop_error("invalid accounts file", error) from None
     return [Account.from_key(key) for key in keys]
 
 
@@ -75,45 +95,47 @@ def load_or_make_delivery_key(path: Path) -> ec.EllipticCurvePrivateKey:
     If this key is lost, the delivery addresses cannot be decrypted.
     """
     try:
-        return delivery_key(path)
+        return load_delivery_key(path)
     except OSError as error:
         raise ShopError(f"cannot write the key file {path}: {error}") from None
-    except Unreadable as error:
+    except UnreadableInputError as error:
         if "P-256" in str(error):
-            raise ShopError(str(error), USAGE) from None
-        raise _refusal("no delivery key", error) from None
+            raise ShopError(str(error), EXIT_USAGE) from None
+        raise _to_shop_error("no delivery key", error) from None
 
 
-def _private_text(path: Path) -> str:
+def _read_private_file(path: Path) -> str:
     """Read a file that only its owner may access. Raises Unreadable or ShopError."""
-    _must_exist(path)
+    _require_key_file(path)
     return decode_text(read_bytes(path, private=True), str(path))
 
 
-def _must_exist(path: Path) -> None:
+def _require_key_file(path: Path) -> None:
     if not path.exists():
-        raise ShopError(f"cannot read the key file {path}: it does not exist", USAGE)
+        raise ShopError(
+            f"cannot read the key file {path}: it does not exist", EXIT_USAGE
+        )
 
 
-def _refusal(what: str, error: Unreadable) -> ShopError:
-    return ShopError(f"{what}: {error}", error.exit_code)
+def _to_shop_error(label: str, error: UnreadableInputError) -> ShopError:
+    return ShopError(f"{label}: {error}", error.exit_code)
 
 
-_SEALED = b"\x01"
-_POINTER = b"\x02"
-_POINT_BYTES = 65
-_TAG_BYTES = 16
-_PAD_TO = 64
-_LABEL = b"chandlery delivery 1"
-_ROOM = MAX_DELIVERY_BYTES - 1 - _POINT_BYTES - _TAG_BYTES
-MAX_TEXT_BYTES = _ROOM // _PAD_TO * _PAD_TO - 2
+_ENCRYPTED_TYPE_BYTE = b"\x01"
+_POINTER_TYPE_BYTE = b"\x02"
+_PUBLIC_KEY_BYTES = 65
+_AUTH_TAG_BYTES = 16
+_PADDING_BLOCK_BYTES = 64
+_KDF_LABEL = b"chandlery delivery 1"
+_MAX_PADDED_BYTES = MAX_DELIVERY_BYTES - 1 - _PUBLIC_KEY_BYTES - _AUTH_TAG_BYTES
+MAX_TEXT_BYTES = _MAX_PADDED_BYTES // _PADDING_BLOCK_BYTES * _PADDING_BLOCK_BYTES - 2
 
 
-class DeliveryError(ValueError):
+class DeliveryEncryptionError(ValueError):
     """A delivery address cannot be encrypted or decrypted."""
 
 
-class Pointer(NamedTuple):
+class DeliveryPointer(NamedTuple):
     """The URL at which an encrypted delivery address is stored, and the SHA-256 of the
     encrypted data.
     """
@@ -122,7 +144,7 @@ class Pointer(NamedTuple):
     digest: bytes
 
 
-def seal(text: str, shop_key: bytes, context: bytes) -> bytes:
+def encrypt_delivery(text: str, shop_key: bytes, context: bytes) -> bytes:
     """Encrypt a delivery address for the shop whose 65-byte public key is `shop_key`.
 
     `context` is authenticated as associated data, so that the result is valid for only
@@ -131,28 +153,35 @@ def seal(text: str, shop_key: bytes, context: bytes) -> bytes:
     """
     data = text.encode()
     if not 1 <= len(data) <= MAX_TEXT_BYTES:
-        raise DeliveryError(f"an address must be 1 to {MAX_TEXT_BYTES} bytes of UTF-8")
+        raise DeliveryEncryptionError(
+            f"an address must be 1 to {MAX_TEXT_BYTES} bytes of UTF-8"
+        )
     padded = len(data).to_bytes(2, "big") + data
-    padded += bytes(-len(padded) % _PAD_TO)
+    padded += bytes(-len(padded) % _PADDING_BLOCK_BYTES)
     ephemeral = ec.generate_private_key(ec.SECP256R1())
-    point = public_bytes(ephemeral.public_key())
-    cipher = _cipher(ephemeral, shop_key, point + shop_key)
-    return _SEALED + point + cipher.encrypt(bytes(12), padded, context)
+    point = public_key_bytes(ephemeral.public_key())
+    cipher = _derive_cipher(ephemeral, shop_key, point + shop_key)
+    return _ENCRYPTED_TYPE_BYTE + point + cipher.encrypt(bytes(12), padded, context)
 
 
-def unseal(envelope: bytes, key: ec.EllipticCurvePrivateKey, context: bytes) -> str:
-    """Decrypt a delivery address that `seal` encrypted.
+def decrypt_delivery(
+    envelope: bytes, key: ec.EllipticCurvePrivateKey, context: bytes
+) -> str:
+    """Decrypt a delivery address that `encrypt_delivery` encrypted.
 
-    Raises DeliveryError if the data is invalid, or if the key or context is wrong.
+    Raises DeliveryEncryptionError if the data is invalid, or if the key or context is
+    wrong.
     """
-    point = envelope[1 : 1 + _POINT_BYTES]
-    if envelope[:1] != _SEALED or len(point) != _POINT_BYTES:
-        raise DeliveryError("this is not a sealed envelope")
-    cipher = _cipher(key, point, point + public_bytes(key.public_key()))
+    point = envelope[1 : 1 + _PUBLIC_KEY_BYTES]
+    if envelope[:1] != _ENCRYPTED_TYPE_BYTE or len(point) != _PUBLIC_KEY_BYTES:
+        raise DeliveryEncryptionError("this is not a sealed envelope")
+    cipher = _derive_cipher(key, point, point + public_key_bytes(key.public_key()))
     try:
-        padded = cipher.decrypt(bytes(12), envelope[1 + _POINT_BYTES :], context)
+        padded = cipher.decrypt(bytes(12), envelope[1 + _PUBLIC_KEY_BYTES :], context)
     except InvalidTag:
-        raise DeliveryError("not sealed for this key, this shop and buyer") from None
+        raise DeliveryEncryptionError(
+            "not sealed for this key, this shop and buyer"
+        ) from None
     length = int.from_bytes(padded[:2], "big")
     return padded[2 : 2 + length].decode()
 
@@ -163,30 +192,34 @@ def point_to(url: str, envelope: bytes) -> bytes:
     The pointer consists of `url` and the hash of the encrypted address (`envelope`). An
     order can carry the pointer instead of the encrypted address.
     """
-    pointer = _POINTER + hashlib.sha256(envelope).digest() + url.encode()
+    pointer = _POINTER_TYPE_BYTE + hashlib.sha256(envelope).digest() + url.encode()
     if len(pointer) > MAX_DELIVERY_BYTES:
-        raise DeliveryError(
+        raise DeliveryEncryptionError(
             f"the URL is too long by {len(pointer) - MAX_DELIVERY_BYTES} bytes"
         )
     return pointer
 
 
-def read_pointer(envelope: bytes) -> Pointer:
+def read_pointer(envelope: bytes) -> DeliveryPointer:
     """Parse a pointer to an encrypted delivery address that is stored off-chain.
 
     After downloading the encrypted address, the caller must check it against the
     pointer's hash before decrypting it.
     """
-    if envelope[:1] != _POINTER or len(envelope) < 34:
-        raise DeliveryError("this is not a pointer envelope")
-    return Pointer(envelope[33:].decode(), envelope[1:33])
+    if envelope[:1] != _POINTER_TYPE_BYTE or len(envelope) < 34:
+        raise DeliveryEncryptionError("this is not a pointer envelope")
+    return DeliveryPointer(envelope[33:].decode(), envelope[1:33])
 
 
-def _cipher(key: ec.EllipticCurvePrivateKey, point: bytes, salt: bytes) -> AESGCM:
+def _derive_cipher(
+    key: ec.EllipticCurvePrivateKey, point: bytes, salt: bytes
+) -> AESGCM:
     try:
         other = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), point)
     except ValueError:
-        raise DeliveryError("not a public key: 65 bytes of a P-256 point") from None
+        raise DeliveryEncryptionError(
+            "not a public key: 65 bytes of a P-256 point"
+        ) from None
     secret = key.exchange(ec.ECDH(), other)
-    derived = HKDF(SHA256(), length=32, salt=salt, info=_LABEL).derive(secret)
+    derived = HKDF(SHA256(), length=32, salt=salt, info=_KDF_LABEL).derive(secret)
     return AESGCM(derived)

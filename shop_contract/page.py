@@ -17,23 +17,23 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from chandlery.common.documents import Unreadable
-from chandlery.common.endpoints import endpoint_url, open_url, post
+from chandlery.common.documents import UnreadableInputError
+from chandlery.common.endpoints import build_json_request, open_url, parse_endpoint_url
 from chandlery.common.node_urls import NODE_HELP
 from chandlery.common.pages import InlinedPage
-from chandlery.common.showing import shown_url
+from chandlery.common.showing import redact_url
 from chandlery.shop_contract.jsonrpc import (
-    USAGE,
-    JsonRpc,
-    RpcRefusal,
+    EXIT_USAGE,
+    JsonRpcClient,
+    RpcRejectedError,
     ShopError,
-    quantity,
+    call_for_quantity,
 )
-from chandlery.shop_contract.rules.catalogue import PAGE_FACTS
+from chandlery.shop_contract.rules.catalogue import DEFAULT_STOREFRONT_INFO
 from chandlery.shop_contract.storefront import directory
 
-TIMEOUT_S = 5
-PROBE = b'{"jsonrpc":"2.0","id":1,"method":"eth_chainId","params":[]}'
+PROBE_TIMEOUT_S = 5
+PROBE_REQUEST = b'{"jsonrpc":"2.0","id":1,"method":"eth_chainId","params":[]}'
 
 
 def write_page(
@@ -45,34 +45,40 @@ def write_page(
     empty, the storefront uses `endpoint`, the URLs in the shop's settings, and the URLs
     announced by the chain's nodes. Raises ShopError.
     """
-    rpc = JsonRpc(endpoint)
-    found = nodes or [endpoint, *_named(shop), *_published(rpc)]
-    known = list(dict.fromkeys(map(_plain, found)))
+    rpc = JsonRpcClient(endpoint)
+    candidates = nodes or [
+        endpoint,
+        *_configured_node_urls(shop),
+        *_announced_node_urls(rpc),
+    ]
+    node_urls = list(dict.fromkeys(map(_normalize_url, candidates)))
     numbered = [url for url in nodes if "//[" in url]
     if numbered:
         raise ShopError(
-            f"{shown_url(numbered[0])}: a page's content security policy cannot list "
+            f"{redact_url(numbered[0])}: a page's content security policy cannot list "
             "an IPv6 address; use a host name for the node",
-            USAGE,
+            EXIT_USAGE,
         )
-    urls = [url for url in known if "//[" not in url and _is_public(url)]
+    urls = [url for url in node_urls if "//[" not in url and _allows_any_origin(url)]
     if not urls:
         raise ShopError(
             "none of these nodes accepts requests from other origins: "
-            f"{', '.join(map(shown_url, found))}. Enable the [public] port in a "
+            f"{', '.join(map(redact_url, candidates))}. Enable the [public] port in a "
             "node's node.toml, and pass its URL with --node"
         )
-    names = {_plain(n["url"]): n["name"] for n in shop.get("nodes", ())}
+    names = {_normalize_url(n["url"]): n["name"] for n in shop.get("nodes", ())}
     genesis = rpc.call("eth_getBlockByNumber", "0x0", False)["hash"]
-    text = one_file(
+    text = render_single_file_page(
         {
             "world": "chain",
-            "chain_id": quantity(rpc, "eth_chainId"),
+            "chain_id": call_for_quantity(rpc, "eth_chainId"),
             "genesis": genesis,
             "shop": {
                 "address": shop["address"].lower(),
                 "block": shop.get("block", 0),
-                **{name: shop[name] for name in PAGE_FACTS if name in shop},
+                **{
+                    name: shop[name] for name in DEFAULT_STOREFRONT_INFO if name in shop
+                },
                 "nodes": [
                     {"name": names.get(url, url.partition("//")[2]), "url": url}
                     for url in urls
@@ -84,7 +90,9 @@ def write_page(
     try:
         out.write_bytes(content)
     except OSError as error:
-        raise ShopError(f"{out} cannot be written: {error.strerror}", USAGE) from None
+        raise ShopError(
+            f"{out} cannot be written: {error.strerror}", EXIT_USAGE
+        ) from None
     return [
         f"wrote {out} ({len(content) // 1000} kB): the shop {shop['address']}",
         f"chain    {genesis}",
@@ -93,37 +101,37 @@ def write_page(
     ]
 
 
-def _named(shop: dict[str, Any]) -> list[str]:
+def _configured_node_urls(shop: dict[str, Any]) -> list[str]:
     return [node["url"] for node in shop.get("nodes", ())]
 
 
-def _published(rpc: JsonRpc) -> list[str]:
+def _announced_node_urls(rpc: JsonRpcClient) -> list[str]:
     """Return the public JSON-RPC URLs that the network's nodes announce, or an empty
     list if the queried node does not support `chandlery_publicNodes`.
     """
-    with suppress(RpcRefusal):
+    with suppress(RpcRejectedError):
         return [record["url"] for record in rpc.call("chandlery_publicNodes")]
     return []
 
 
-def _plain(url: str) -> str:
+def _normalize_url(url: str) -> str:
     """Normalize a URL. A sub-path keeps its final slash, which a proxy may need."""
     try:
-        url = endpoint_url(url)
-    except Unreadable as error:
-        raise ShopError(str(error), USAGE) from None
+        url = parse_endpoint_url(url)
+    except UnreadableInputError as error:
+        raise ShopError(str(error), EXIT_USAGE) from None
     return url if urlsplit(url).path.strip("/") else url.rstrip("/")
 
 
-def _is_public(url: str) -> bool:
+def _allows_any_origin(url: str) -> bool:
     """Return whether the node allows cross-origin requests from any page."""
     if urlsplit(url).username is not None:
         # The URL contains credentials, which anyone with a copy of the page could read.
         return False
-    request = post(url, PROBE)
+    request = build_json_request(url, PROBE_REQUEST)
     request.add_header("Origin", "null")
     try:
-        with open_url(request, TIMEOUT_S) as response:
+        with open_url(request, PROBE_TIMEOUT_S) as response:
             return response.headers.get("Access-Control-Allow-Origin") in ("*", "null")
     except (HTTPException, OSError):
         return False
@@ -170,16 +178,16 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def one_file(config: Mapping[str, Any]) -> str:
+def render_single_file_page(config: Mapping[str, Any]) -> str:
     """Return the storefront as one HTML document. `config` has the same keys as the
     config.json that a node serves, plus the genesis hash under `genesis`.
     """
-    whole = InlinedPage(directory())
-    picture = (directory() / "static" / "candle.svg").read_bytes()
+    inlined = InlinedPage(directory())
+    icon = (directory() / "static" / "candle.svg").read_bytes()
     nodes = " ".join(node["url"] for node in config["shop"]["nodes"])
-    own = whole.policy.replace("'self' ", "")
+    inline_policy = inlined.content_security_policy.replace("'self' ", "")
     policy = (
-        f"default-src 'none'; {own}; "
+        f"default-src 'none'; {inline_policy}; "
         "img-src data:; base-uri 'none'; form-action 'none'; "
         f"connect-src https: {nodes}"
     )
@@ -193,9 +201,9 @@ def one_file(config: Mapping[str, Any]) -> str:
         ),
         '<link rel="preload" href="static/config.json" as="fetch" crossorigin />': "",
         "static/candle.svg": "data:image/svg+xml;base64,"
-        + base64.b64encode(picture).decode(),
+        + base64.b64encode(icon).decode(),
     }
-    page = whole.text
+    page = inlined.text
     for old, new in changes.items():
         if old not in page:
             raise ValueError(f"index.html has no {old}")

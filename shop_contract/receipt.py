@@ -11,18 +11,18 @@ from typing import Any
 from eth_utils.address import to_canonical_address
 
 from chandlery.common.documents import parse_json
-from chandlery.common.endpoints import endpoint_url, open_url, post
-from chandlery.common.showing import shown_url
-from chandlery.shop_contract.artifact import STATUSES, decode_event, event_topic
+from chandlery.common.endpoints import build_json_request, open_url, parse_endpoint_url
+from chandlery.common.showing import redact_url
+from chandlery.shop_contract.artifact import STATUS_BY_INDEX, decode_event, event_topic
 from chandlery.shop_contract.jsonrpc import (
-    USAGE,
-    JsonRpc,
-    RpcRefusal,
+    EXIT_USAGE,
+    JsonRpcClient,
+    RpcRejectedError,
     ShopError,
-    quantity,
+    call_for_quantity,
 )
 
-FORMAT = "chandlery order receipt 1"
+RECEIPT_FORMAT = "chandlery order receipt 1"
 MAX_CONFIG_BYTES = 64 * 1024
 BLOCKS_PER_QUERY = 1_000
 """Number of recent blocks that the first `eth_getLogs` query searches for an order's
@@ -31,80 +31,87 @@ the older blocks are searched in ranges of this size.
 """
 
 
-def make_receipt(rpc: JsonRpc, shop: str, order_id: int) -> dict[str, Any]:
+def make_receipt(rpc: JsonRpcClient, shop: str, order_id: int) -> dict[str, Any]:
     """Return an order's receipt. Raises ShopError if the order or its proofs are
     missing.
     """
     logs = _order_logs(rpc, shop, order_id)
-    times = {number: _time_of(rpc, number) for number in _unique(logs, "blockNumber")}
+    times = {
+        number: _block_timestamp(rpc, number)
+        for number in _unique_field_values(logs, "blockNumber")
+    }
     proofs = [
         rpc.call("qbft_getReceiptProof", name)
-        for name in _unique(logs, "transactionHash")
+        for name in _unique_field_values(logs, "transactionHash")
     ]
     return {
-        "format": FORMAT,
-        "chain_id": quantity(rpc, "eth_chainId"),
+        "format": RECEIPT_FORMAT,
+        "chain_id": call_for_quantity(rpc, "eth_chainId"),
         "genesis_hash": rpc.call("eth_getBlockByNumber", "0x0", False)["hash"],
         "shop": "0x" + to_canonical_address(shop).hex(),
         "order_id": order_id,
-        "events": [_described(log, times[log["blockNumber"]]) for log in logs],
+        "events": [_describe_event(log, times[log["blockNumber"]]) for log in logs],
         "proofs": proofs,
     }
 
 
-def find_shop(endpoint: str) -> str:
+def find_shop_address(endpoint: str) -> str:
     """Return the address of the shop contract that a node's storefront uses. Raises
     ShopError.
     """
-    return str(shop_of(endpoint)["address"])
+    return str(fetch_shop_config(endpoint)["address"])
 
 
-def shop_of(endpoint: str) -> dict[str, Any]:
+def fetch_shop_config(endpoint: str) -> dict[str, Any]:
     """Return the shop settings of a node's storefront: the contract's address, its
     deployment block, and the nodes to query. Raises ShopError.
     """
-    url = f"{endpoint_url(endpoint).rstrip('/')}/shop/static/config.json"
+    url = f"{parse_endpoint_url(endpoint).rstrip('/')}/shop/static/config.json"
     try:
-        with open_url(post(url), timeout_s=10) as response:
-            config = parse_json(response.read(MAX_CONFIG_BYTES), shown_url(url))
+        with open_url(build_json_request(url), timeout_s=10) as response:
+            config = parse_json(response.read(MAX_CONFIG_BYTES), redact_url(url))
             shop: dict[str, Any] = config["shop"]
             return {**shop, "address": str(shop["address"])}
     except (HTTPException, OSError, ValueError, LookupError, TypeError):
         raise ShopError(
-            f"{shown_url(endpoint)} knows of no shop; give its contract with --shop "
+            f"{redact_url(endpoint)} knows of no shop; give its contract with --shop "
             "ADDRESS",
-            USAGE,
+            EXIT_USAGE,
         ) from None
 
 
-def _order_logs(rpc: JsonRpc, shop: str, order_id: int) -> list[dict[str, Any]]:
+def _order_logs(rpc: JsonRpcClient, shop: str, order_id: int) -> list[dict[str, Any]]:
     """Return the order's event logs, oldest first. Raises ShopError if it has none."""
     topics = ["0x" + event_topic(name).hex() for name in ("OrderPlaced", "OrderMoved")]
-    wanted = {"address": shop, "topics": [topics, f"0x{order_id:064x}"]}
-    found: list[dict[str, Any]] = []
-    for page in _pages_backwards(rpc, wanted):
-        found = page + found
-        if found and found[0]["topics"][0] == topics[0]:
-            return found
+    log_filter = {"address": shop, "topics": [topics, f"0x{order_id:064x}"]}
+    logs: list[dict[str, Any]] = []
+    for page in _log_pages_newest_first(rpc, log_filter):
+        logs = page + logs
+        if logs and logs[0]["topics"][0] == topics[0]:
+            return logs
     raise ShopError(
         f"the shop at {shop} has no order {order_id} on this chain, or this node has "
         "pruned it"
     )
 
 
-def _pages_backwards(
-    rpc: JsonRpc, wanted: dict[str, Any]
+def _log_pages_newest_first(
+    rpc: JsonRpcClient, log_filter: dict[str, Any]
 ) -> Iterator[list[dict[str, Any]]]:
     """Yield the matching logs one block range at a time, starting with the newest
     range.
     """
-    to, span, may_widen = quantity(rpc, "eth_blockNumber"), BLOCKS_PER_QUERY, True
+    to, span, may_widen = (
+        call_for_quantity(rpc, "eth_blockNumber"),
+        BLOCKS_PER_QUERY,
+        True,
+    )
     while to >= 0:
         first = max(0, to - span + 1)
-        query = {**wanted, "fromBlock": hex(first), "toBlock": hex(to)}
+        query = {**log_filter, "fromBlock": hex(first), "toBlock": hex(to)}
         try:
             yield rpc.call("eth_getLogs", query)
-        except RpcRefusal as refusal:
+        except RpcRejectedError as refusal:
             if "pruned history" in str(refusal):
                 yield rpc.call("eth_getLogs", {**query, "fromBlock": "earliest"})
                 return
@@ -115,15 +122,15 @@ def _pages_backwards(
             to, span = first - 1, first if may_widen else span
 
 
-def _unique(logs: list[dict[str, Any]], name: str) -> Iterator[str]:
+def _unique_field_values(logs: list[dict[str, Any]], name: str) -> Iterator[str]:
     return iter(dict.fromkeys(log[name] for log in logs))
 
 
-def _time_of(rpc: JsonRpc, number: str) -> int:
+def _block_timestamp(rpc: JsonRpcClient, number: str) -> int:
     return int(rpc.call("eth_getBlockByNumber", number, False)["timestamp"], 16)
 
 
-def _described(log: dict[str, Any], time: int) -> dict[str, Any]:
+def _describe_event(log: dict[str, Any], time: int) -> dict[str, Any]:
     topics = [bytes.fromhex(topic[2:]) for topic in log["topics"]]
     event = decode_event(topics, bytes.fromhex(log["data"][2:]))
     if event is None:
@@ -134,6 +141,6 @@ def _described(log: dict[str, Any], time: int) -> dict[str, Any]:
         fields["reference"] = "0x" + fields["reference"].hex()
         fields["total"] = str(fields["total"])
     if "status" in fields:
-        status = STATUSES[fields["status"]]
+        status = STATUS_BY_INDEX[fields["status"]]
         fields["status"] = status.value if status is not None else ""
     return {"event": name, "block": int(log["blockNumber"], 16), "time": time, **fields}

@@ -9,7 +9,7 @@ from tempfile import NamedTemporaryFile
 
 import pytest
 
-from chandlery.central_baseline.manifests.image import dockerfile, image
+from chandlery.central_baseline.manifests.image import dockerfile, image_tag
 
 ROOT = Path(__file__).parents[1]
 
@@ -34,7 +34,7 @@ def _build() -> None:
     with NamedTemporaryFile("w") as file:
         file.write(dockerfile())
         file.flush()
-        docker("build", "--tag", image(), "--file", file.name, str(ROOT))
+        docker("build", "--tag", image_tag(), "--file", file.name, str(ROOT))
 
 
 @contextmanager

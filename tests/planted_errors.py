@@ -35,7 +35,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from chandlery.shop_contract.build import ARTIFACT, HERE, compile_source
+from chandlery.shop_contract.build import ARTIFACT_PATH, PACKAGE_DIR, compile_source
 
 ROOT = Path(__file__).parents[1]
 PACKAGES = ("node", "shop_contract")
@@ -139,7 +139,9 @@ def copy_with(error: PlantedError) -> Iterator[Path]:
                 (copy / part.name).symlink_to(part)
         (copy / path).write_text(source)
         if path.suffix == ".vy":
-            artifact = copy / path.parent.parent / ARTIFACT.relative_to(HERE)
+            artifact = (
+                copy / path.parent.parent / ARTIFACT_PATH.relative_to(PACKAGE_DIR)
+            )
             artifact.write_text(json.dumps(compile_source(source, for_older=False)))
         yield copy
 

@@ -136,7 +136,9 @@ def reader() -> Iterator[Reader]:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("page", ["README.md", "docs/devchain.md"])
-def test_each_command_of_a_page_succeeds(page: str, reader: Reader) -> None:
+def test_each_command_on_a_documentation_page_succeeds(
+    page: str, reader: Reader
+) -> None:
     assert typed(page)
     for text in typed(page):
         reader.types(text, promise_of(text))
@@ -188,7 +190,7 @@ def test_the_example_network_file_creates_a_network(tmp_path: Path) -> None:
     Reader(tmp_path).types(command, Promise("^node5 "))
 
 
-def test_the_guide_to_tests_measures_what_an_example_used(
+def test_testing_guide_example_passes_and_reports_gas_used(
     reader: Reader,
 ) -> None:
     """All examples are run by tests/node/testing/test_plugin.py."""
@@ -217,14 +219,16 @@ def founded(reader: Reader) -> list[Reader]:
     return friends
 
 
-def test_four_friends_found_a_chain_as_the_guide_says(reader: Reader) -> None:
+def test_multi_operator_guide_creates_a_four_validator_chain(reader: Reader) -> None:
     anna, *_ = founded(reader)
     anna.types("chandlery start me", Promise('"message":"ready"', stays=True))
 
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_a_fifth_joins_and_settings_change_as_the_guide_says(reader: Reader) -> None:
+def test_multi_operator_guide_adds_a_validator_and_changes_settings(
+    reader: Reader,
+) -> None:
     """All nodes run on one machine, as members of a local network."""
     accept, propose, vote = (
         command_of("docs/multi-operator.md", f"chandlery {words}")
@@ -259,7 +263,7 @@ def test_a_fifth_joins_and_settings_change_as_the_guide_says(reader: Reader) -> 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_the_comparison_leaves_its_report(reader: Reader) -> None:
+def test_compare_command_writes_a_report_and_figures(reader: Reader) -> None:
     reader.types("chandlery compare", Promise("report.html", within_s=360))
     figures = reader.folder / "runs" / "latest" / "figures.json"
     assert json.loads(figures.read_text())["targets"]
@@ -298,7 +302,7 @@ def test_links_between_pages_lead_to_files_and_headings() -> None:
 
 
 @pytest.mark.lint
-def test_the_manual_stays_short() -> None:
+def test_manual_stays_within_30000_words() -> None:
     assert sum(len(text.split()) for text in hand_written()) <= 30_000
 
 

@@ -79,7 +79,7 @@ def sources(tmp_path_factory):
 @pytest.mark.parametrize(
     "form", ["wheel", "sdist", "git URL", "zip", "clone without symlinks"]
 )
-def test_every_form_installs_all_files_with_the_same_version(
+def test_every_install_method_gives_all_files_and_the_same_version(
     sources, form, installer, tmp_path
 ):
     options = ("--no-deps", "--no-index", "--no-build-isolation", "--target", tmp_path)

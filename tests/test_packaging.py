@@ -13,7 +13,7 @@ from zipfile import ZipFile
 
 import pytest
 
-from chandlery.central_baseline.manifests.image import dockerfile, image
+from chandlery.central_baseline.manifests.image import dockerfile, image_tag
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = (
@@ -110,24 +110,24 @@ def files_of(*folders: str) -> set[str]:
     }
 
 
-def test_a_wheel_holds_the_packages_whole_but_for_benchmarks(wheel: Path) -> None:
+def test_wheel_contains_exactly_the_shipped_package_files(wheel: Path) -> None:
     names = {name for name in ZipFile(wheel).namelist() if "/share/doc/" not in name}
     assert {name for name in names if ".dist-info/" not in name} == shipped()
 
 
-def test_what_runs_in_an_image_has_the_number_of_the_image(wheel: Path) -> None:
+def test_wheel_version_matches_the_container_image_tag(wheel: Path) -> None:
     """`chandlery doctor` uses the version to report which nodes have upgraded."""
-    assert ":".join(wheel.name.split("-")[:2]) == image()
+    assert ":".join(wheel.name.split("-")[:2]) == image_tag()
 
 
-def test_documents_have_the_names_that_messages_call_them_by(wheel: Path) -> None:
+def test_wheel_installs_all_documents_under_their_source_paths(wheel: Path) -> None:
     wanted = {name for name in files_of(*PACKAGES) if name.endswith(".md")}
     wanted |= files_of("docs") | {path.name for path in ROOT.glob("*.md")}
     found = {name.partition("/doc/chandlery/")[2] for name in ZipFile(wheel).namelist()}
     assert wanted <= found
 
 
-def test_no_link_of_an_installed_document_leads_nowhere(installed: Path) -> None:
+def test_installed_documents_have_no_broken_links(installed: Path) -> None:
     """Pages must name source files in code spans, not in links."""
     (folder,) = installed.glob("*.data/data/share/doc/chandlery")
     pages = list(folder.rglob("*.md"))
@@ -172,7 +172,7 @@ print(sys.modules["chandlery"].__path__)
     assert str(installed) in done.stdout.splitlines()[-1]
 
 
-def test_the_extra_that_a_command_lacks_is_named(installed: Path) -> None:
+def test_command_with_a_missing_extra_prints_an_install_hint(installed: Path) -> None:
     done = run(
         installed,
         """

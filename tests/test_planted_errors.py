@@ -20,13 +20,13 @@ ALL = [error for package in PACKAGES for error in planted_errors(package)]
 OUTDATED = "write into tests/*/planted_errors.txt what the code says now"
 
 
-def test_the_text_of_each_error_occurs_exactly_once() -> None:
+def test_each_mutant_pattern_matches_the_source_exactly_once() -> None:
     planted = {f"{error.package}: {error}": error.planted() for error in ALL}
     assert {name: len(p) for name, p in planted.items() if len(p) != 1} == {}, OUTDATED
     assert len({modules[0] for modules in planted.values()}) == len(ALL), "said twice"
 
 
-def test_who_must_notice_is_there() -> None:
+def test_tests_named_by_each_mutant_exist() -> None:
     named = {(error.package, who) for error in ALL for who in error.noticed_by}
     for package, names in sorted(named):
         if "seeds" not in names:
@@ -34,12 +34,12 @@ def test_who_must_notice_is_there() -> None:
 
 
 @pytest.mark.parametrize("name", ["body not durable", "safety log not synced"])
-def test_a_quick_one_is_noticed_by_the_first_seed(name: str) -> None:
+def test_quick_mutants_are_caught_by_the_first_simulation_seed(name: str) -> None:
     assert notice(next(e for e in ALL if e.name == name), "seeds", seeds=1)
 
 
 @pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("error", ALL, ids=str)
-def test_an_error_is_noticed(error: PlantedError) -> None:
+def test_each_mutant_is_caught_by_its_listed_tests(error: PlantedError) -> None:
     for noticed_by in error.noticed_by:
         assert notice(error, noticed_by), noticed_by

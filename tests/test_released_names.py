@@ -23,7 +23,7 @@ source = cache(getsource)
 
 
 @pytest.mark.parametrize("room", PACKAGES)
-def test_a_released_name_still_imports_from_where_it_was(room: str) -> None:
+def test_released_names_still_import_from_their_original_modules(room: str) -> None:
     missing = []
     for line in RELEASED:
         path, *names = line.split()

@@ -24,7 +24,9 @@ for program in ("{raises}", worker):
 
 
 @pytest.mark.parametrize(("name", "code"), [("SIGINT", "-2"), ("SIGHUP", "-1")])
-def test_it_hears_what_the_tests_and_their_workers_do_not(name: str, code: str) -> None:
+def test_test_session_handles_signals_ignored_by_its_parent_shell(
+    name: str, code: str
+) -> None:
     background = f"trap '' {name.removeprefix('SIG')}; exec \"$@\""
     tests = TESTS.format(raises=RAISES.format(name))
     ended = subprocess.run(
@@ -41,7 +43,7 @@ def test_it_hears_what_the_tests_and_their_workers_do_not(name: str, code: str) 
 WAITING = [sys.executable, "-S", "-c", "input()"]
 
 
-def test_only_processes_of_the_folder_are_ended(tmp_path: Path) -> None:
+def test_leftover_cleanup_kills_only_processes_of_its_directory(tmp_path: Path) -> None:
     folders = [str(tmp_path / "run-1" / "net"), str(tmp_path / "run-10" / "net")]
     ours, other = (
         subprocess.Popen([*WAITING, folder], stdin=subprocess.PIPE)
@@ -65,11 +67,11 @@ def test_it():
 """
 
 
-def test_all_that_was_tried_needs_no_word() -> None:
+def test_skip_summary_is_empty_when_no_test_was_skipped() -> None:
     assert untried([]) == ("", False)
 
 
-def test_each_kind_is_counted_with_the_command_that_brings_what_it_needs() -> None:
+def test_skip_summary_counts_each_reason_and_names_its_fix() -> None:
     browser = "Chromium is not here: `make programs` brings it"
     line, is_mendable = untried(
         [browser, "it takes macOS", browser, "could not import 'chandlery_native'"]
@@ -81,13 +83,13 @@ def test_each_kind_is_counted_with_the_command_that_brings_what_it_needs() -> No
     )
 
 
-def test_what_no_command_mends_fails_no_run() -> None:
+def test_unavoidable_skips_do_not_fail_the_run() -> None:
     assert not untried(["there is no Vyper compiler for this Python"])[1]
 
 
 @pytest.mark.parametrize(("must_run", "code"), [("", 0), ("1", 1)])
 @pytest.mark.slow
-def test_a_run_that_lacks_a_program_ends_with_the_way_to_get_it(
+def test_run_with_a_missing_program_ends_with_an_install_hint(
     tmp_path: Path, must_run: str, code: int
 ) -> None:
     (tmp_path / "test_quill.py").write_text(LACKS)
@@ -102,7 +104,7 @@ def test_a_run_that_lacks_a_program_ends_with_the_way_to_get_it(
     assert "`make programs`" in ended.stdout.splitlines()[-1]
 
 
-async def test_a_loop_refuses_calls_from_another_thread() -> None:
+async def test_event_loop_rejects_calls_from_another_thread() -> None:
     loop = asyncio.get_running_loop()
     with pytest.raises(RuntimeError, match="Non-thread-safe operation"):
         await asyncio.to_thread(loop.call_soon, print)

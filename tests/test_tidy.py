@@ -367,7 +367,7 @@ FOLDERS = sorted({path.parent for path in sources(*PACKAGES)})
 
 
 @pytest.mark.parametrize("folder", FOLDERS, ids=name_of)
-def test_the_files_of_a_folder_keep_the_rules_of_the_house(folder: Path) -> None:
+def test_source_files_follow_the_structural_rules(folder: Path) -> None:
     found = {
         name_of(path): breaches(name_of(path), path.read_text())
         for path in sorted(folder.glob("*.py"))
@@ -375,7 +375,7 @@ def test_the_files_of_a_folder_keep_the_rules_of_the_house(folder: Path) -> None
     assert {name: wrong for name, wrong in found.items() if wrong} == {}
 
 
-def test_no_two_files_need_each_other() -> None:
+def test_source_modules_have_no_import_cycles() -> None:
     paths = {
         name_of(path)
         .removesuffix(".py")
@@ -389,12 +389,12 @@ def test_no_two_files_need_each_other() -> None:
     assert circle(graph) == []
 
 
-def test_the_paths_that_group_tests_exist() -> None:
+def test_paths_in_the_test_groups_exist() -> None:
     named = [ROOT / part for group in (*SHARING, SYSTEM) for part in group]
     assert [path for path in named if not path.exists()] == []
 
 
-def test_a_circle_is_found() -> None:
+def test_cycle_detector_finds_cycles_and_accepts_acyclic_graphs() -> None:
     assert circle({"a": {"b"}, "b": {"c"}, "c": {"d"}, "d": {"b"}}) == ["b", "c", "d"]
     assert circle({"a": {"b", "c"}, "b": {"c"}, "c": set()}) == []
 
@@ -462,5 +462,7 @@ def test_a_circle_is_found() -> None:
         ("node/simulation/a.py", "import aiohttp", "simulation imports aiohttp"),
     ],
 )
-def test_a_breach_of_each_rule_is_noticed(name: str, text: str, breach: str) -> None:
+def test_structure_check_detects_a_violation_of_each_rule(
+    name: str, text: str, breach: str
+) -> None:
     assert any(breach in found for found in breaches(name, text))

@@ -26,8 +26,8 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.common.timing import wait_until
-from chandlery.node.compiled.loading import SWITCH
-from chandlery.node.networks.layout import NodePlace
+from chandlery.node.compiled.loading import INTERPRETED_ENV_VAR
+from chandlery.node.networks.layout import LocalNode
 
 WAKE_UPS = "event loop wake-ups"
 SYSTEM_CALLS = "system calls"
@@ -106,18 +106,18 @@ def can_trace() -> bool:
     return b"exit" in probe.stdout
 
 
-def start_node(place: NodePlace) -> "subprocess.Popen[bytes]":
+def start_node(place: LocalNode) -> "subprocess.Popen[bytes]":
     """Start a node that counts its operations. It is interpreted, because the methods
     of a compiled class cannot be replaced.
     """
     command = [sys.executable, "-m", "tools.block_counts", str(place.directory)]
     if can_trace():
         command = [*STRACE, str(place.directory / "strace.log"), *command]
-    environment, silent = os.environ | {SWITCH: "1"}, subprocess.DEVNULL
+    environment, silent = os.environ | {INTERPRETED_ENV_VAR: "1"}, subprocess.DEVNULL
     return subprocess.Popen(command, env=environment, stdout=silent, stderr=silent)
 
 
-def read_counts(place: NodePlace, process: "subprocess.Popen[bytes]") -> Counts:
+def read_counts(place: LocalNode, process: "subprocess.Popen[bytes]") -> Counts:
     """Return the operations that a node has performed since it started."""
     report, proc = place.directory / "counts.json", Path(f"/proc/{process.pid}")
     report.unlink(missing_ok=True)

@@ -39,7 +39,7 @@ class ChainWriter:
 
     def __init__(self, directory: Path, keys: Sequence[PrivateKey]) -> None:
         self.genesis = genesis = load_genesis(directory)
-        self.head = FinalBlock.of_genesis(genesis)
+        self.head = FinalBlock.from_genesis(genesis)
         self._keys = keys
         config = load_config(directory)
         with ExitStack() as opened:

@@ -27,9 +27,9 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from chandlery.bench.clients.nodes import Nodes
-from chandlery.bench.faults.injector import Relays
-from chandlery.bench.targets.launch import relay_mesh
+from chandlery.bench.clients.nodes import NodeClient
+from chandlery.bench.faults.injector import LinkRelays
+from chandlery.bench.targets.launch import proxy_peer_connections
 from tools.client import connect, result_or_none
 from tools.cluster import Cluster, chandlery, init_arguments
 
@@ -50,8 +50,8 @@ class ChaosRun:
     """The state of one run: acknowledged transfers, measurements and violations."""
 
     cluster: Cluster
-    relays: Relays
-    nodes: Nodes
+    relays: LinkRelays
+    nodes: NodeClient
     acknowledged: dict[str, float] = field(default_factory=dict)
     """Maps each transaction hash to the time at which a client received its receipt."""
     rates: list[tuple[float, float]] = field(default_factory=list)
@@ -222,7 +222,7 @@ class ChaosRun:
 async def run(directory: Path, minutes: float) -> ChaosRun:
     """Run at least one cycle, repeat for `minutes`, and then run the final checks."""
     await asyncio.to_thread(chandlery, "init", *init_arguments(directory, 4, CHAIN_ID))
-    relays = await relay_mesh(directory)
+    relays = await proxy_peer_connections(directory)
     cluster = await asyncio.to_thread(Cluster, directory, 4, CHAIN_ID)
     ends_s = time.monotonic() + minutes * 60
     try:

@@ -6,13 +6,13 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from chandlery.bench.clients.http import RequestFailed
-from chandlery.bench.clients.nodes import Nodes, RpcRefusal
+from chandlery.bench.clients.nodes import NodeClient, RpcRefusal
 
 
 @asynccontextmanager
-async def connect(urls: Sequence[str]) -> AsyncIterator[Nodes]:
+async def connect(urls: Sequence[str]) -> AsyncIterator[NodeClient]:
     """Open a client for the nodes at `urls`, which does not wait out a full pool."""
-    nodes = Nodes(urls)
+    nodes = NodeClient(urls)
     await nodes.open()
     try:
         yield nodes
@@ -21,7 +21,7 @@ async def connect(urls: Sequence[str]) -> AsyncIterator[Nodes]:
 
 
 async def result_or_none(
-    nodes: Nodes, node: int, method: str, *params: object, timeout_s: float
+    nodes: NodeClient, node: int, method: str, *params: object, timeout_s: float
 ) -> Any:
     """Call a method on one node, and return None if the node responds with an error.
     Raises OSError, which includes TimeoutError, if it does not respond.

@@ -17,9 +17,9 @@ from eth_account.signers.local import LocalAccount
 from web3 import Web3
 
 from chandlery.common import jsonrpc
-from chandlery.common.processes.control import CONTROL_SOCKET, call_control
+from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
 from chandlery.common.timing import wait_until
-from chandlery.node.networks.layout import NodePlace, read_network
+from chandlery.node.networks.layout import LocalNode, read_network
 
 DEADLINE_S = 60.0
 START_TIMEOUT_S = 120.0
@@ -29,7 +29,7 @@ MAX_FEE_WEI = 10**12
 TIP_WEI = 10**9
 
 Process = subprocess.Popen[bytes]
-Start = Callable[[NodePlace], Process]
+Start = Callable[[LocalNode], Process]
 """A function that starts the process of one node."""
 
 call = partial(jsonrpc.call, timeout_s=DEADLINE_S)
@@ -138,17 +138,17 @@ class Cluster:
     def fault(self, op: str, name: str) -> None:
         """Kill, pause, resume or restart a node, as `chandlery fault` does."""
         no_restart = {"restart_after_s": -1} if op == "kill" else {}
-        socket = self.directory / CONTROL_SOCKET
+        socket = self.directory / CONTROL_SOCKET_FILE
         call_control(socket, op, component=name, **no_restart)
 
     def processes(self) -> dict[str, int]:
         """Return the pid of each running node, keyed by name."""
-        rows = call_control(self.directory / CONTROL_SOCKET, "list")["components"]
+        rows = call_control(self.directory / CONTROL_SOCKET_FILE, "list")["components"]
         return {row["name"]: row["pid"] for row in rows if row["pid"] is not None}
 
     def heal(self) -> None:
         """Resume or restart all stopped nodes, and wait until every node responds."""
-        rows = call_control(self.directory / CONTROL_SOCKET, "list")["components"]
+        rows = call_control(self.directory / CONTROL_SOCKET_FILE, "list")["components"]
         for row in rows:
             if row["state"] != "running":
                 how = "resume" if row["state"] == "paused" else "restart"

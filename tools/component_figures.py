@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from chandlery.bench.results.document import number
+from chandlery.bench.results.document import format_number
 from chandlery.bench.results.folder import write_json
 from tools import devchain_figures, engine_figures, history_figures
 from tools.cluster import chandlery
@@ -127,7 +127,10 @@ def main() -> None:
     figures = []
     try:
         for figure in GROUPS[arguments.group]():
-            print(f"{figure.metric}: {number(figure.value)} {figure.unit}", flush=True)
+            print(
+                f"{figure.metric}: {format_number(figure.value)} {figure.unit}",
+                flush=True,
+            )
             figures.append(asdict(figure))
     except KeyboardInterrupt:
         raise SystemExit(128 + signal.SIGINT) from None

@@ -37,15 +37,15 @@ from itertools import cycle
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.clients.nodes import SEND
+from chandlery.bench.clients.nodes import SEND_METHOD
 from chandlery.bench.clients.transactions import nonces_of, read_fees, read_funders
-from chandlery.bench.commands.sustained.resources import threads_of
-from chandlery.bench.commands.sustained.sending import price_at, sign_order
+from chandlery.bench.commands.sustained.resources import thread_usage
+from chandlery.bench.commands.sustained.sending import read_candle_price, sign_order
 from chandlery.bench.load.pacing import send_paced
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import NEW_NETWORK, ConsensusConfig
-from chandlery.node.compiled.loading import SWITCH
-from chandlery.node.networks.layout import NetworkPlan, NodePlace, create_network
+from chandlery.node.compiled.loading import INTERPRETED_ENV_VAR
+from chandlery.node.networks.layout import LocalNode, NetworkPlan, create_network
 from tools import block_counts
 from tools.block_counts import Counts, Required
 from tools.client import connect
@@ -98,7 +98,7 @@ class Network:
         categories: Counter[str] = Counter()
         evm_s, height = 0.0, 0
         for place, process in zip(self.places, self.processes, strict=True):
-            for name, spent in threads_of(process.pid).items():
+            for name, spent in thread_usage(process.pid).items():
                 threads[name] += spent.cpu_s  # type: ignore[assignment]
             categories.update(_read_profile(place, process))
             status = call(place.rpc_url, "qbft_status")
@@ -116,17 +116,17 @@ class Network:
         return int(call(self.places[0].rpc_url, "eth_blockNumber"), 16)
 
 
-def _samples(place: NodePlace) -> Path:
+def _samples(place: LocalNode) -> Path:
     return place.directory / "samples.json"
 
 
-def start_profiled_node(place: NodePlace) -> Process:
+def start_profiled_node(place: LocalNode) -> Process:
     """Start a node under the profiler."""
     command = [sys.executable, "-m", "tools.profiler", place.directory, _samples(place)]
     return launch(place.directory, command)
 
 
-def _read_profile(place: NodePlace, process: Process) -> dict[str, float]:
+def _read_profile(place: LocalNode, process: Process) -> dict[str, float]:
     _samples(place).unlink(missing_ok=True)
     process.send_signal(signal.SIGUSR1)
     wait_until(_samples(place).exists, "the node's profile", START_S)
@@ -241,7 +241,7 @@ def compiled_cpu_ratio(directory: Path, seconds: float) -> float | None:
     network, or None if no compiled build is available.
     """
     with running(
-        directory, NEW_NETWORK, _start_with_variable(SWITCH, "", "1")
+        directory, NEW_NETWORK, _start_with_variable(INTERPRETED_ENV_VAR, "", "1")
     ) as network:
         told = [call(place.rpc_url, "qbft_status") for place in network.places]
         if [status["compiled"] for status in told] != [True, False, True, False]:
@@ -265,7 +265,7 @@ def compare_interpreters(directory: Path, seconds: float, python: str) -> str:
     return f"its nodes ({theirs}) take {share:.2f} of the CPU of these ({ours})"
 
 
-def _describe_build(place: NodePlace) -> str:
+def _describe_build(place: LocalNode) -> str:
     status = call(place.rpc_url, "qbft_status")
     form = "compiled" if status.get("compiled") else "interpreted"
     return f"{form}, {status['executor']}"
@@ -291,7 +291,7 @@ def _start_with_variable(variable: str, *values: str) -> Start:
 
 
 def start_plain_node(
-    place: NodePlace, python: str, variables: dict[str, str]
+    place: LocalNode, python: str, variables: dict[str, str]
 ) -> Process:
     """Start a node without the profiler."""
     command = [python, "-P", "-m", "chandlery", "start", place.directory]
@@ -308,7 +308,7 @@ def _cpu_ratio(
     """
 
     def used_s(processes: list[Process]) -> float:
-        threads = [threads_of(process.pid) for process in processes]
+        threads = [thread_usage(process.pid) for process in processes]
         return sum(spent.cpu_s for own in threads for spent in own.values())
 
     some_s, others_s = used_s(some), used_s(others)
@@ -331,14 +331,14 @@ async def send_orders(network: Network, shop: str, count: int) -> None:
     """
     async with connect(network.cluster.urls) as nodes:
         account = read_funders(network.directory / "accounts.json")[1]
-        fees, price = await read_fees(nodes), await price_at(nodes, shop)
+        fees, price = await read_fees(nodes), await read_candle_price(nodes, shop)
         (nonce,) = await nonces_of(nodes, [account])
         orders = [
             sign_order(account, fees, nonce + n, shop, price) for n in range(count)
         ]
 
         async def send(number: int, _: float) -> None:
-            await nodes.call(number % VALIDATORS, SEND, orders[number].raw)
+            await nodes.call(number % VALIDATORS, SEND_METHOD, orders[number].raw)
 
         await send_paced(count, 1 / ORDER_EVERY_S, send)
         async with asyncio.timeout(START_S):

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 import orjson
 import psutil
 
-from chandlery.common.installed import PYTHON_MODULE
+from chandlery.common.installed import RUN_MODULE_COMMAND
 from tools.sample_orders import CHAIN_ID
 
 READ_BYTES = 1 << 16
@@ -150,7 +150,7 @@ class DevProcess:
 
 def dev_command(executor: str) -> list[str]:
     """Return the command that starts `chandlery dev` on a free port."""
-    command = [*PYTHON_MODULE, "chandlery", "dev", "--executor", executor]
+    command = [*RUN_MODULE_COMMAND, "chandlery", "dev", "--executor", executor]
     return [*command, "--port", "0", "--chain-id", str(CHAIN_ID)]
 
 

@@ -24,7 +24,7 @@ from pathlib import Path
 import psutil
 
 from chandlery.bench.analysis.statistics import rank_quantile_ms
-from chandlery.common.installed import PYTHON_MODULE
+from chandlery.common.installed import RUN_MODULE_COMMAND
 from chandlery.node.devchain.node import DevNode, DevSettings
 from tools.devchain_client import (
     TIMEOUT_S,
@@ -90,7 +90,7 @@ def first_test() -> tuple[float, float]:
     with tempfile.TemporaryDirectory() as folder:
         (Path(folder) / "test_first.py").write_text(TEST)
         command = [
-            *PYTHON_MODULE,
+            *RUN_MODULE_COMMAND,
             "pytest",
             "-q",
             "-p",
@@ -146,7 +146,7 @@ async def in_process(executor: str, count: int) -> Rate:
     dispatcher, without a socket.
     """
     node, orders = await _open_dev_node(executor)
-    ask = node.dispatcher.answer
+    ask = node.dispatcher.handle
     try:
         bodies = [_send_request(raw) for raw in orders.take(count)]
         cpu, began = time.process_time(), time.perf_counter()
@@ -166,7 +166,7 @@ async def resets(executor: str, count: int) -> Resets:
     an order.
     """
     node, orders = await _open_dev_node(executor)
-    ask = node.dispatcher.answer
+    ask = node.dispatcher.handle
     try:
         bodies = _first_orders(orders, count)
         took: list[int] = []
@@ -202,7 +202,7 @@ def prepare(client: Client, orders: Orders) -> None:
 async def _open_dev_node(executor: str) -> tuple[DevNode, Orders]:
     orders = Orders()
     node = await DevNode.open(DevSettings(executor=executor, chain_id=CHAIN_ID))
-    ask = node.dispatcher.answer
+    ask = node.dispatcher.handle
     await _result(ask, request("anvil_setCode", _hex(ORDERS), _hex(contract_code())))
     for key in orders.keys:
         await _result(ask, request("anvil_setBalance", _hex(key.address), BALANCE))

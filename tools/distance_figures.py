@@ -173,7 +173,7 @@ async def measure_delay(delay_ms: float, seconds: int, folder: Path) -> str:
     gate = OrderGate()
     plan = SteadyLoad(
         *(TARGET, folder, 10 * (WARMUP_S + seconds), VISITS_PER_S),
-        comes=gate.may_order,
+        should_run=gate.may_order,
         scenario=scenario_text(delay_ms, seconds),
     )
     async with steady_load(plan, lambda _: None) as session:
@@ -188,13 +188,13 @@ async def measure_delay(delay_ms: float, seconds: int, folder: Path) -> str:
         told += f"{later:>16}"
         if (distances := session.running.distances) is None:
             return told
-        await session.begin("kill", SITES[-1])
+        await session.begin_fault("kill", SITES[-1])
         _, *turns = [one for one in await gate.orders(seconds) if one.round]
         turn_ms = median(order.latency_ms for order in turns) - usual_ms
-        await session.end()
+        await session.end_fault()
         await gate.orders(WARMUP_S)
-        for relay in distances.relays.between(*SITES[:2]):
-            relay.forth.weather = relay.back.weather = LOSSY
+        for relay in distances.relays.relays_between(*SITES[:2]):
+            relay.upstream.conditions = relay.downstream.conditions = LOSSY
         lossy_ms = median(order.latency_ms for order in await gate.orders(seconds))
         return (
             f"{told}{lossy_ms:11.0f} ms{turn_ms:11.0f} ms"

@@ -29,7 +29,7 @@ from typing import Any, Protocol
 
 import psutil
 
-from chandlery.node.chain.block import Block, Header, prev_randao_of
+from chandlery.node.chain.block import Block, Header, derive_prev_randao
 from chandlery.node.chain.genesis import (
     Genesis,
 )
@@ -87,7 +87,7 @@ class NativeEngine:
     @property
     def resident_bytes(self) -> int:
         """The bytes of memory in which the native executor holds the chain state."""
-        return self._native.memory[0]
+        return self._native.memory_stats[0]
 
 
 class PyEvmEngine:
@@ -104,9 +104,9 @@ class PyEvmEngine:
         class Timed(PyEvmExecutor):
             """A PyEvmExecutor that records the CPU time of its calls."""
 
-            def recover(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
+            def recover_senders(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
                 with spend("recover"):
-                    return super().recover(raws)
+                    return super().recover_senders(raws)
 
             def build(
                 self,
@@ -199,7 +199,7 @@ class Chain:
             coinbase=self._coinbase,
             gas_limit=GAS_LIMIT,
             base_fee_per_gas=0,
-            prev_randao=prev_randao_of(self._header.digest, number),
+            prev_randao=derive_prev_randao(self._header.digest, number),
         )
         executor = self.engine.executor
         built = executor.build(self._header, env, raws, LIMITS)
@@ -258,7 +258,7 @@ def measure(chain: Chain, orders: Orders, size: int, blocks: int) -> list[float]
     engine.flush()
     before, start_ns = engine.spent_ns(), time.process_time_ns()
     for raws in batches:
-        engine.executor.recover(raws)
+        engine.executor.recover_senders(raws)
         chain.add(raws)
     engine.flush()
     all_ns, after = time.process_time_ns() - start_ns, engine.spent_ns()
@@ -279,7 +279,7 @@ def measure_recovery(chain: Chain, orders: Orders, count: int) -> list[float]:
             raws = orders.take(count)
             before_ns = engine.spent_ns()["recover"]
             for at in range(0, count, size):
-                engine.executor.recover(raws[at : at + size])
+                engine.executor.recover_senders(raws[at : at + size])
             spent_ns = engine.spent_ns()["recover"] - before_ns
             best[way] = min(best[way], spent_ns / count / 1e3)
     return best
@@ -328,7 +328,7 @@ def report_memory(chosen: argparse.Namespace) -> None:
                 print(f"{passed:>10,}{pages:>12,.0f}{rss:>14,.0f}", flush=True)
             if passed < total:
                 raws = orders.take(MEMORY_BLOCK)
-                engine.executor.recover(raws)
+                engine.executor.recover_senders(raws)
                 chain.add(raws)
             progress.show(passed)
 

@@ -33,14 +33,14 @@ from pathlib import Path
 import psutil
 
 from chandlery.bench.analysis.statistics import rank_quantile_ms
-from chandlery.bench.clients.nodes import Nodes
+from chandlery.bench.clients.nodes import NodeClient
 from chandlery.bench.clients.wallets import Account, Fees
-from chandlery.bench.load.generator import set_slice
+from chandlery.bench.load.generator import set_time_slice
 from chandlery.bench.load.pacing import send_paced
-from chandlery.common.processes.control import CONTROL_SOCKET, call_control
+from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.storage.system import SYSTEM_FILES
-from chandlery.node.transport.rate_limits import BAN_MS
+from chandlery.node.transport.rate_limits import BAN_DURATION_MS
 from tools.client import connect, result_or_none
 from tools.cluster import MAX_FEE_WEI, TIP_WEI, Cluster, chandlery, init_arguments
 from tools.flood_client import ConnectionStats
@@ -183,7 +183,7 @@ class TransferLoad:
     receipt.
     """
 
-    def __init__(self, cluster: Cluster, client: Nodes) -> None:
+    def __init__(self, cluster: Cluster, client: NodeClient) -> None:
         self.cluster = cluster
         self.client = client
         self.accounts = [Account(bytes(known.key)) for known in cluster.accounts]
@@ -208,7 +208,7 @@ class TransferLoad:
             # that pass before measuring.
             await self.measure_period(SETTLING_S)
         else:
-            await asyncio.sleep(BAN_MS / 1000)
+            await asyncio.sleep(BAN_DURATION_MS / 1000)
 
     async def measure_period(self, seconds: float) -> LoadResult:
         """Send transfers for `seconds`, wait for all of them and return the results."""
@@ -255,7 +255,7 @@ class TransferLoad:
     async def _sample_memory(self, peaks: dict[str, float]) -> None:
         while True:
             answer = await asyncio.to_thread(
-                call_control, self.cluster.directory / CONTROL_SOCKET, "list"
+                call_control, self.cluster.directory / CONTROL_SOCKET_FILE, "list"
             )
             for row in answer["components"]:
                 if row["state"] == "running":
@@ -299,7 +299,7 @@ def _lower_priority() -> None:
     os.nice(LOWEST_PRIORITY)
     os.setsid()
     if sys.platform == "linux":
-        set_slice(LONGEST_SLICE_NS)
+        set_time_slice(LONGEST_SLICE_NS)
         os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
         with suppress(OSError):  # The kernel may lack autogroups.
             Path("/proc/self/autogroup").write_text(str(LOWEST_PRIORITY))

@@ -23,16 +23,16 @@ from chandlery.node.consensus.messages import (
 from chandlery.node.gossip.messages import (
     Status,
 )
-from chandlery.node.networks.layout import NodePlace
+from chandlery.node.networks.layout import LocalNode
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import ZERO_ADDRESS, Address, Hash32
 from chandlery.node.transport.certificates import client_context
-from chandlery.node.transport.frames import ConsensusIntake, decode, encode
+from chandlery.node.transport.frames import PeerConsensusDecoder, decode, encode
 from chandlery.node.transport.handshake import (
     ChainIdentity,
     Hello,
+    answer_challenge,
     decode_challenge,
-    prove,
 )
 
 RETRY_S = 0.05
@@ -57,7 +57,7 @@ class ConnectionStats:
 class NullVerifier:
     """A verifier that skips signature recovery, to save the flooder's CPU time."""
 
-    def recover(self, _: Hash32, __: bytes) -> Address:
+    def recover_senders(self, _: Hash32, __: bytes) -> Address:
         """Return the zero address for any signature."""
         return ZERO_ADDRESS
 
@@ -79,7 +79,7 @@ class Flooder:
     """A client that floods one node."""
 
     def __init__(
-        self, place: NodePlace, genesis: Genesis, stats: ConnectionStats
+        self, place: LocalNode, genesis: Genesis, stats: ConnectionStats
     ) -> None:
         self.place = place
         self.genesis = genesis
@@ -88,7 +88,7 @@ class Flooder:
         self.port = int(port)
         self.key = PrivateKey.generate()
         self.domain = SigningDomain(genesis.chain_id, genesis.digest)
-        self.intake = ConsensusIntake(place.address, self.domain, NullVerifier())
+        self.intake = PeerConsensusDecoder(place.address, self.domain, NullVerifier())
         self.connector: TransportExposingConnector
         self.height = 1
         self.recent_votes: deque[bytes] = deque(maxlen=RECENT_VOTES_MAX)
@@ -146,7 +146,7 @@ class Flooder:
         """Send the first message of the peer handshake (`Hello`). Return the response's
         status and body, and the `Hello` that was sent.
         """
-        identity = ChainIdentity.of(self.genesis)
+        identity = ChainIdentity.from_genesis(self.genesis)
         hello = Hello(identity, self.key.address, os.urandom(32))
         url = f"https://{self.host}:{self.port}/hello"
         async with session.post(url, data=hello.encode()) as answer:
@@ -160,13 +160,13 @@ class Flooder:
                 self.stats.refused += 1
                 await asyncio.sleep(RETRY_S)
                 return
-            proof = prove(
+            proof = answer_challenge(
                 hello, decode_challenge(body), self.place.address, self.key, VERIFIER
             )
             try:
                 socket = await session.ws_connect(
                     f"https://{self.host}:{self.port}/peer",
-                    headers={"Authorization": proof.header()},
+                    headers={"Authorization": proof.authorization_header()},
                     max_msg_size=0,
                 )
             except aiohttp.WSServerHandshakeError:

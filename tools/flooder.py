@@ -26,7 +26,7 @@ from urllib.parse import urlsplit
 import aiohttp
 import uvloop
 
-from chandlery.bench.clients.wallets import Account, Call, Fees
+from chandlery.bench.clients.wallets import Account, Fees, TransactionCall
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.consensus.codec import sign_draft
 from chandlery.node.consensus.messages import (
@@ -36,13 +36,13 @@ from chandlery.node.consensus.messages import (
     RoundChangeDraft,
 )
 from chandlery.node.gossip.messages import (
-    MAX_BLOCKS_PER_ANSWER,
+    MAX_BLOCKS_PER_RESPONSE,
     GetBlocks,
     GetTransactions,
     Status,
     TransactionBatch,
 )
-from chandlery.node.networks.layout import NodePlace, read_network
+from chandlery.node.networks.layout import LocalNode, read_network
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import ZERO_HASH, Hash32
 from chandlery.node.storage.keystore import load_node_key
@@ -54,7 +54,7 @@ from tools.flood_client import DRIP_S, RETRY_S, ConnectionStats, Flooder, PeerBe
 POLL_S = 0.001
 """Interval at which a socket is polled for free space in its write buffer."""
 CHUNK = 262_144
-TRANSFER = Call(to=b"\x11" * 20, value=1, data=b"", gas=21_000)
+TRANSFER = TransactionCall(to=b"\x11" * 20, value=1, data=b"", gas=21_000)
 
 
 async def read_blocks(flooder: Flooder) -> None:
@@ -189,7 +189,7 @@ def _padded_round_changes(flooder: Flooder) -> bytes:
 
 def _data_requests(flooder: Flooder) -> bytes:
     hashes = tuple(Hash32(os.urandom(32)) for _ in range(1_000))
-    blocks = GetBlocks(random.randrange(2**32), 1, MAX_BLOCKS_PER_ANSWER)
+    blocks = GetBlocks(random.randrange(2**32), 1, MAX_BLOCKS_PER_RESPONSE)
     # Repeat the requests, so that they exceed the node's rate limit even if this
     # process gets little CPU time.
     return 10 * (encode(GetTransactions(1, hashes)) + encode(blocks))
@@ -349,7 +349,7 @@ async def run(directory: Path, kind: str, seconds: float) -> ConnectionStats:
     ends_s = time.monotonic() + seconds
     own = places[-1] if flood.key == "validator" else None
 
-    async def work(place: NodePlace, number: int) -> None:
+    async def work(place: LocalNode, number: int) -> None:
         flooder = Flooder(place, genesis, stats)
         if flood.key == "observer":
             secrets = (directory / "flooders" / kind).read_bytes()

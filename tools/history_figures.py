@@ -28,7 +28,7 @@ from typing import Any
 import psutil
 
 from chandlery.bench.clients.nodes import RpcRefusal
-from chandlery.common.jsonrpc import NoAnswer
+from chandlery.common.jsonrpc import NoResponseError
 from chandlery.common.ports import free_ports
 from chandlery.node.chain.genesis import (
     ConsensusConfig,
@@ -36,7 +36,11 @@ from chandlery.node.chain.genesis import (
     make_genesis,
 )
 from chandlery.node.config import load_config
-from chandlery.node.networks.founding import create_node, own_line, settle
+from chandlery.node.networks.founding import (
+    create_node,
+    install_genesis,
+    read_own_founder,
+)
 from chandlery.node.storage.index_coverage import Coverage
 from chandlery.node.storage.keystore import load_node_key
 from tools.chain_writer import ChainWriter
@@ -76,7 +80,9 @@ def write_chain(directory: Path, count: int) -> None:
     balances = {key.address: 10**30 for key in orders.keys}
     genesis = make_genesis(CHAIN_ID, [validator], balances, consensus, 1)
     contract = GenesisAccount(nonce=1, code=ORDER_CODE)
-    settle(directory, replace(genesis, alloc={**genesis.alloc, ORDERS: contract}), [])
+    install_genesis(
+        directory, replace(genesis, alloc={**genesis.alloc, ORDERS: contract}), []
+    )
     with closing(ChainWriter(directory, [load_node_key(directory)])) as writer:
         while orders.made < count:
             writer.add(orders.take(BLOCK_ORDERS))
@@ -119,7 +125,7 @@ class NodeProcess:
             if not path.exists():
                 continue
             with (
-                suppress(NoAnswer, sqlite3.Error),
+                suppress(NoResponseError, sqlite3.Error),
                 closing(sqlite3.connect(path)) as db,
             ):
                 if Coverage.load(db).last >= height:
@@ -168,7 +174,10 @@ def join_cost(source: NodeProcess, height: int, *words: object) -> float:
     """
     directory = source.directory.with_name("joined")
     shutil.rmtree(directory, ignore_errors=True)
-    genesis, peer = source.directory / "genesis.json", own_line(source.directory).line
+    genesis, peer = (
+        source.directory / "genesis.json",
+        read_own_founder(source.directory).line,
+    )
     [port] = free_ports(1, "127.0.0.1")
     options = ("--dir", directory, "--peer", peer, "--rpc-port", port, *words)
     with running(directory, "join", genesis, *options) as node:

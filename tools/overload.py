@@ -34,9 +34,9 @@ import psutil
 
 from chandlery.bench.analysis.sweep import (
     ProbeResult,
-    knee_of,
-    rate_after,
-    settled_rates,
+    decided_rates,
+    max_sustained_rate,
+    next_probe_rate,
 )
 from chandlery.bench.analysis.trial import analyse_trial
 from chandlery.bench.clients.control import Control
@@ -44,10 +44,10 @@ from chandlery.bench.progress import Terminal
 from chandlery.bench.results.history import RawTrial, read_trial
 from chandlery.bench.results.samples import NS_PER_S
 from chandlery.bench.running.campaign import run_probe
-from chandlery.bench.running.preload import give_past
+from chandlery.bench.running.preload import preload_orders
 from chandlery.bench.running.session import run_loop
 from chandlery.bench.running.trial import TrialPlan, run_trial
-from chandlery.bench.targets.launch import Launcher, Running
+from chandlery.bench.targets.launch import Launcher, RunningTarget
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.scenario import Scenario, SessionKind, trial_scenario
 
@@ -113,7 +113,7 @@ def load_scenarios(
     return {**found, f"{most:g} times, readers": crowd}
 
 
-async def move_to_cgroup(running: Running, cgroup: Path) -> None:
+async def move_to_cgroup(running: RunningTarget, cgroup: Path) -> None:
     """Move all processes of a deployment into a cgroup. Child processes that start
     later inherit the cgroup.
     """
@@ -135,14 +135,14 @@ async def deployment(
     folder: Path,
     terminal: Terminal,
     cgroup: Path | None,
-) -> AsyncIterator[Running]:
+) -> AsyncIterator[RunningTarget]:
     """Start a deployment and preload it with past orders. Its logs are written to
     `folder`.
     """
     launcher = Launcher(target, folder)
     try:
         running = await launcher.start()
-        await give_past(running, scenario, terminal)
+        await preload_orders(running, scenario, terminal)
         if cgroup is not None:
             await move_to_cgroup(running, cgroup)
         yield running
@@ -174,14 +174,14 @@ async def find_max_rate(
     """
     probes: list[ProbeResult] = []
     async with deployment(target, scenario, folder, terminal, cgroup) as running:
-        while rate := rate_after(scenario, probes):
+        while rate := next_probe_rate(scenario, probes):
             number = len(probes) + 1
             place = folder / f"probe-{number}"
             place.mkdir()
             whole = TrialPlan(scenario, scenario.seed, running, place, terminal)
             probes.append(await run_probe(whole, rate, number))
-            terminal.say(probes[-1].verdict)
-    return knee_of(settled_rates(probes))
+            terminal.print_line(probes[-1].outcome_text)
+    return max_sustained_rate(decided_rates(probes))
 
 
 def summarize_trial(name: str, raw: RawTrial, scenario: Scenario) -> LoadResult:
@@ -277,7 +277,7 @@ def main(
         folder.mkdir(parents=True)
         run_loop(measure(target, scenario, folder, terminal, cgroup))
         rows.append(summarize_trial(name, read_trial(folder), scenario))
-        terminal.say(f"{rows[-1].orders_per_s:.0f} orders/s")
+        terminal.print_line(f"{rows[-1].orders_per_s:.0f} orders/s")
     found = [f"{row.name}: {why}" for row in rows for why in violations(row, rows[0])]
     print(HEADER, *(line(row, rows[0]) for row in rows), sep="\n")
     for row in rows:

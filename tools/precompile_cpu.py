@@ -21,10 +21,10 @@ from py_arkworks_bls12381 import G1Point, G2Point
 from py_ecc.optimized_bn128 import optimized_curve
 
 from chandlery.node.chain.genesis import ConsensusConfig, make_genesis
-from chandlery.node.chain.hardforks import ForkAt, Hardfork
+from chandlery.node.chain.hardforks import ForkActivation, Hardfork
 from chandlery.node.execution.executor import AccountOverride, BlockEnv, Call, StateView
 from chandlery.node.execution.reference import bls12_381
-from chandlery.node.execution.select import choose, open_dev_executor
+from chandlery.node.execution.select import choose_executor, open_dev_executor
 from chandlery.node.primitives.types import Address
 
 BLOCK_GAS = 30_000_000
@@ -161,10 +161,13 @@ def measure(view: StateView, env: BlockEnv, case: Case) -> tuple[float, float]:
 
 def report(executor_name: str, fork: Hardfork, names: list[str]) -> None:
     """Print the table of one executor."""
-    consensus = ConsensusConfig(fork_schedule=(ForkAt(0, fork.label),))
+    consensus = ConsensusConfig(fork_schedule=(ForkActivation(0, fork.label),))
     genesis = make_genesis(1, [SENDER], {}, consensus, 0)
-    executor = open_dev_executor(choose(executor_name), genesis)
-    view, env = executor.view(genesis.header.digest), BlockEnv.of(genesis.header)
+    executor = open_dev_executor(choose_executor(executor_name), genesis)
+    view, env = (
+        executor.view(genesis.header.digest),
+        BlockEnv.from_header(genesis.header),
+    )
     title = f"{executor_name}, {fork.label}"
     print(f"{title:<42}{'gas':>10}  ms per call  ns per gas  s per block")
     for case in (Case("ordinary opcodes", NO_PRECOMPILE, b""), *cases()):

@@ -13,11 +13,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from chandlery.bench.analysis.failover import experiments_of
-from chandlery.bench.analysis.metrics import BY_NAME, values_of
+from chandlery.bench.analysis.failover import group_fault_experiments
+from chandlery.bench.analysis.metrics import METRICS_BY_NAME, metric_values
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, TargetResult
-from chandlery.bench.report.answer import plain_name
+from chandlery.bench.report.answer import plain_description
 from chandlery.bench.report.audit import count_cell
 from chandlery.bench.report.charts import SCALING_SVG
 from chandlery.bench.report.headline import (
@@ -27,30 +27,30 @@ from chandlery.bench.report.headline import (
     offered_per_s,
     outage_cell,
 )
-from chandlery.bench.report.limits import limits_of
-from chandlery.bench.report.method import repetition_of
+from chandlery.bench.report.limits import all_caveats
+from chandlery.bench.report.method import rerun_of
 from chandlery.bench.report.page import (
     headline_charts,
-    machine_of,
-    page_of,
+    machine_label,
+    markdown_report,
     publish,
-    release_of,
+    release_label,
 )
-from chandlery.bench.report.sections import QUESTION
+from chandlery.bench.report.sections import TRUST_NOTE
 from chandlery.bench.report.throughput import allowance_sentence, throughput_cell
 from chandlery.bench.report.trust import trust_table
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
     Block,
-    Bullets,
+    BulletList,
+    Paragraph,
     Row,
     Section,
     Table,
-    Text,
     as_markdown,
-    listed,
-    milliseconds,
-    number,
+    format_milliseconds,
+    format_number,
+    join_with_and,
     quantile_name,
 )
 from chandlery.bench.results.folder import RunFolder, read_json
@@ -87,7 +87,10 @@ def pages(runs: Runs) -> dict[Path, str]:
     if "scaling" in runs:
         summary += scaling_blocks(runs["scaling"])
     return {
-        **{run.folder / "README.md": page_of(run, shared) for run in runs.values()},
+        **{
+            run.folder / "README.md": markdown_report(run, shared)
+            for run in runs.values()
+        },
         RESULTS / "README.md": index_page(runs),
         readme: _with_block(readme, summary),
         performance: _with_block(performance, component_blocks(COMPONENT_FIGURES)),
@@ -107,7 +110,7 @@ def shared_limits(runs: Runs) -> dict[str, list[str]]:
     """Return each caveat that applies to several runs, with the names of those runs."""
     names: dict[str, list[str]] = {}
     for name, run in runs.items():
-        for line in limits_of(run):
+        for line in all_caveats(run):
             names.setdefault(line, []).append(name)
     return {line: some for line, some in names.items() if len(some) > 1}
 
@@ -117,20 +120,20 @@ def index_page(runs: Runs) -> str:
     rows: list[Row] = [
         [
             *(f"[{name}]({name}/README.md)", run.scenario.summary),
-            release_of(run.manifest),
-            *(machine_of(run.manifest), _invalid_trials(run)),
+            release_label(run.manifest),
+            *(machine_label(run.manifest), _invalid_trials(run)),
         ]
         for name, run in runs.items()
     ]
     limits = [
-        line if len(names) == len(runs) else f"{line} (Only {listed(names)}.)"
+        line if len(names) == len(runs) else f"{line} (Only {join_with_and(names)}.)"
         for line, names in shared_limits(runs).items()
     ]
     trust = [trust_table(run) for run in runs.values()]
     by_target = {row[0]: row for table in trust for row in table.rows}
     first: list[Block] = [
         Table(("run", "scenario", "release", "machine", "invalid trials"), rows),
-        Text(
+        Paragraph(
             "`make results` measures and publishes these runs. A trial is repeated "
             "only if it was interrupted or [invalid](../methodology.md#valid-trials). "
             "[Component performance](../performance.md) has the other figures."
@@ -139,17 +142,20 @@ def index_page(runs: Runs) -> str:
     return "# Results\n\n" + as_markdown(
         [
             Section("", first),
-            Section("Shared limits", [Bullets(limits)]),
+            Section("Shared limits", [BulletList(limits)]),
             Section(
-                "Trust", [Text(QUESTION), replace(trust[0], rows=[*by_target.values()])]
+                "Trust",
+                [Paragraph(TRUST_NOTE), replace(trust[0], rows=[*by_target.values()])],
             ),
         ]
     )
 
 
 def _invalid_trials(run: RunResult) -> str:
-    trials = [(target, trial) for target in run.measured for trial in target.trials]
-    repeated = [repetition_of(*pair) for pair in trials if not pair[1].is_valid]
+    trials = [
+        (target, trial) for target in run.measured_targets for trial in target.trials
+    ]
+    repeated = [rerun_of(*pair) for pair in trials if not pair[1].is_valid]
     count = sum(trial is not None for trial in repeated)
     return f"{len(repeated)} of {len(trials)}" + f"; {count} repeated" * bool(repeated)
 
@@ -160,7 +166,7 @@ def _invalid_trials(run: RunResult) -> str:
 def readme_blocks(run: RunResult) -> list[Block]:
     """Return the README's table, the conditions of its figures, and its chart."""
     folder = "docs/results/standard"
-    experiments = experiments_of(run)
+    experiments = group_fault_experiments(run)
     fault = FAULT_NAMES[experiments[0].kind] if experiments else "failure"
     tail = _tail_quantile(run)
     header = (
@@ -171,7 +177,7 @@ def readme_blocks(run: RunResult) -> list[Block]:
     charts = headline_charts(run)[-1:]
     return [
         Table(header, [_row(run, target) for target in run.targets], is_numeric=True),
-        Text(f"{_conditions(run)} See the [full report]({folder}/README.md)."),
+        Paragraph(f"{_conditions(run)} See the [full report]({folder}/README.md)."),
         *(replace(chart, file=f"{folder}/{chart.file}") for chart in charts),
     ]
 
@@ -184,22 +190,32 @@ def scaling_blocks(run: RunResult) -> list[Block]:
     link = f"See the [scaling report]({folder}/README.md)."
     return [
         *(replace(chart, file=f"{folder}/{chart.file}") for chart in charts),
-        Text(f"The steps are {steps}. {link}" if charts else link),
+        Paragraph(f"The steps are {steps}. {link}" if charts else link),
     ]
 
 
 def _tail_quantile(run: RunResult) -> str:
     """Return "p99", or "p95" if the trials had too few orders for a p99."""
-    trials = [t for target in run.measured for t in target.at(run.shared_loads[0])]
-    return "p99" if values_of(trials, BY_NAME["order_latency_ms_p99"]) else "p95"
+    trials = [
+        t
+        for target in run.measured_targets
+        for t in target.valid_trials_at(run.shared_load_names[0])
+    ]
+    return (
+        "p99"
+        if metric_values(trials, METRICS_BY_NAME["order_latency_ms_p99"])
+        else "p95"
+    )
 
 
 def _row(run: RunResult, target: TargetResult) -> Row:
-    trials = target.at(run.shared_loads[0])
+    trials = target.valid_trials_at(run.shared_load_names[0])
     audits = [trial.orders for trial in target.trials]
-    outage = next((one.worst(target.name) for one in experiments_of(run)), None)
+    outage = next(
+        (one.worst_outage(target.name) for one in group_fault_experiments(run)), None
+    )
     cells = [
-        f"{plain_name(target)} (`{target.name}`)",
+        f"{plain_description(target)} (`{target.name}`)",
         throughput_cell(run, target),
         median_cell(trials, "order_latency_ms_p50"),
         median_cell(trials, f"order_latency_ms_{_tail_quantile(run)}"),
@@ -211,23 +227,28 @@ def _row(run: RunResult, target: TargetResult) -> Row:
 
 
 def _conditions(run: RunResult) -> str:
-    trials = [t for target in run.measured for t in target.at(run.shared_loads[0])]
+    trials = [
+        t
+        for target in run.measured_targets
+        for t in target.valid_trials_at(run.shared_load_names[0])
+    ]
     slo = run.scenario.sweep_objective
-    release = release_of(run.manifest)
+    release = release_label(run.manifest)
     sentences = (
         "Throughput ranges from the highest tested rate at which orders and reads had "
         f"a {quantile_name(slo.order_quantile)} latency within "
-        f"{milliseconds(slo.order_latency_ms)} to the first rate that missed it.",
+        f"{format_milliseconds(slo.order_latency_ms)} to the first rate that missed "
+        "it.",
         allowance_sentence(run.allowance),
-        f"Latencies are medians over trials at {number(offered_per_s(trials))} "
+        f"Latencies are medians over trials at {format_number(offered_per_s(trials))} "
         "orders/s, with confidence intervals in brackets."
         if trials
         else "",
         f"Outages are the total time outside the SLO ({fault_conditions(first)})."
-        if (first := experiments_of(run)[:1])
+        if (first := group_fault_experiments(run)[:1])
         else "",
         "Lost orders are counted over all trials.",
-        f"The run used {release} on {machine_of(run.manifest)}.",
+        f"The run used {release} on {machine_label(run.manifest)}.",
     )
     return " ".join(filter(None, sentences))
 
@@ -238,20 +259,20 @@ def _conditions(run: RunResult) -> str:
 def component_blocks(path: Path) -> list[Block]:
     """Return the table of the component figures that are stored in `path`."""
     if not path.exists():
-        return [Text("There is no measurement yet. `make results` makes one.")]
+        return [Paragraph("There is no measurement yet. `make results` makes one.")]
     data = read_json(path)
     rows: list[Row] = [
         [
-            *(figure["metric"], f"{number(figure['value'])} {figure['unit']}"),
+            *(figure["metric"], f"{format_number(figure['value'])} {figure['unit']}"),
             f"`tools/{figure['tool']}.py`",
         ]
         for figure in data["figures"]
     ]
     machine = data["machine"]
     return [
-        Text(
-            f"`make results` measured {release_of(data)} on "
-            f"{machine_of(data)}, with Python {machine['python']}."
+        Paragraph(
+            f"`make results` measured {release_label(data)} on "
+            f"{machine_label(data)}, with Python {machine['python']}."
         ),
         Table(("Metric", "Value", "Method"), rows),
     ]

@@ -27,7 +27,7 @@ import httptools
 import orjson
 import uvloop
 
-from chandlery.bench.commands.sustained.resources import threads_of
+from chandlery.bench.commands.sustained.resources import thread_usage
 from chandlery.node.chain.genesis import ConsensusConfig
 from tools.cpu_parts import python_argument, running, start_plain_node
 
@@ -79,7 +79,7 @@ class Server:
     @property
     def cpu_s(self) -> float:
         """The CPU seconds used so far by all of the server's threads."""
-        return sum(spent.cpu_s for spent in threads_of(self.pid).values())
+        return sum(spent.cpu_s for spent in thread_usage(self.pid).values())
 
 
 @contextmanager

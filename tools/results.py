@@ -25,10 +25,10 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import IO, Any
 
-from chandlery.bench.analysis.published import FIGURES
-from chandlery.bench.errors import BenchError, Exit
-from chandlery.bench.report.difference import conditions
-from chandlery.bench.results.folder import MANIFEST, read_json, write_json
+from chandlery.bench.analysis.published import FIGURES_FILE
+from chandlery.bench.errors import BenchError, ExitCode
+from chandlery.bench.report.difference import manifest_differences
+from chandlery.bench.results.folder import MANIFEST_FILE, read_json, write_json
 from chandlery.bench.results.machine import machine_facts, package_versions
 from chandlery.bench.running.campaign import expected_minutes
 from chandlery.bench.workload.reading import find_scenario, load_scenario
@@ -85,7 +85,7 @@ def check_origin(root: Path, work: Path) -> dict[str, Any]:
     origin: dict[str, Any] = read_json(work / ORIGIN)
     changed = git(root, "diff", "--name-only", origin["commit"], "HEAD", *code)
     causes = [f"{path} has changed" for path in changed.splitlines()]
-    if causes := causes + conditions(origin, now):
+    if causes := causes + manifest_differences(origin, now):
         raise BenchError(
             f"{work} holds measurements of commit {origin['commit'][:8]}, which cannot "
             "be mixed with new ones. Undo these differences, or move that directory "
@@ -169,7 +169,7 @@ class Runner:
 
 def measure_components(group: str, folder: Path, run: Runner) -> None:
     """Measure one group of component figures into `folder`. Raises BenchError."""
-    if code := run("tools.component_figures", group, "--to", folder / FIGURES):
+    if code := run("tools.component_figures", group, "--to", folder / FIGURES_FILE):
         raise BenchError(f"measuring '{group}' failed with exit code {code}")
 
 
@@ -182,15 +182,15 @@ def measure_scenario(name: str, folder: Path, run: Runner) -> None:
     latest = folder / "latest"
     for _ in range(ATTEMPTS):
         how: tuple[object, ...] = ("--scenario", name, "--out", folder)
-        if (latest / MANIFEST).is_file():
+        if (latest / MANIFEST_FILE).is_file():
             how = ("--resume", latest.resolve())
         # A crash and a failed check have the same exit code, but only a run that
         # reaches its end writes a new report.
         (latest / "report.html").unlink(missing_ok=True)
         code = run("chandlery", "compare", *how)
-        if code == Exit.STORAGE or not (latest / "report.html").is_file():
+        if code == ExitCode.STORAGE or not (latest / "report.html").is_file():
             raise BenchError(f"the run of '{name}' broke off with exit code {code}")
-        figures = read_json(latest / FIGURES)
+        figures = read_json(latest / FIGURES_FILE)
         # An error that a target survived may still have cut its load sweep short.
         states = map(read_json, latest.glob("targets/*/target.json"))
         had_errors = any(state["failures"] for state in states)
@@ -233,10 +233,10 @@ def store(work: Path, origin: dict[str, Any]) -> None:
     for name in SCENARIOS:
         print(f"analysing {name}", flush=True)
         run = work / name / "latest"
-        manifest = read_json(run / MANIFEST)
-        write_json(run / MANIFEST, {**manifest, "commit": origin["commit"]})
+        manifest = read_json(run / MANIFEST_FILE)
+        write_json(run / MANIFEST_FILE, {**manifest, "commit": origin["commit"]})
         republish.store_run(name, run)
-    figures = [f for name in COMPONENTS for f in read_json(work / name / FIGURES)]
+    figures = [f for name in COMPONENTS for f in read_json(work / name / FIGURES_FILE)]
     packages = {"chandlery": origin["release"], **origin["packages"]}
     data = {"commit": origin["commit"], "machine": origin["machine"]}
     data |= {"packages": packages, "figures": figures}

@@ -85,7 +85,7 @@ class Orders:
         nonce = self.nonces[at]
         self.nonces[at] += 1
         numbers = (CHAIN_ID, nonce, 0, MAX_FEE, gas)
-        fields: list[rlp.Item] = [rlp.from_int(number) for number in numbers]
+        fields: list[rlp.RlpItem] = [rlp.from_int(number) for number in numbers]
         fields += [to, b"", data, []]
         signature = self.keys[at].sign(keccak256(b"\x02" + rlp.encode(fields)))
         halves = (signature[:32].lstrip(b"\0"), signature[32:64].lstrip(b"\0"))

@@ -10,8 +10,8 @@ import tempfile
 from pathlib import Path
 
 from chandlery.central_baseline import daemon
-from chandlery.central_baseline.config import Layout, Settings
-from chandlery.central_baseline.operations import run_tool
+from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
+from chandlery.central_baseline.operations import run_postgres_tool
 
 CURRENT = Path(__file__).parents[1] / "central_baseline/db/schema/current.sql"
 START_TIMEOUT_S = 90.0
@@ -30,7 +30,9 @@ def dumped(folder: Path) -> str:
     """Return the schema of the PostgreSQL deployment that is running in `folder`, as
     SQL.
     """
-    done = run_tool(Layout(folder), "pg_dump", "--schema-only", "--no-owner")
+    done = run_postgres_tool(
+        DirectoryLayout(folder), "pg_dump", "--schema-only", "--no-owner"
+    )
     done.check_returncode()
     lines = (line for line in done.stdout.splitlines() if not OWN.match(line))
     return HEAD + re.sub(r"\n{3,}", "\n\n", "\n" + "\n".join(lines).strip() + "\n")
@@ -39,11 +41,11 @@ def dumped(folder: Path) -> str:
 def main() -> None:
     with tempfile.TemporaryDirectory(prefix="chandlery-schema-") as scratch:
         folder = Path(scratch) / "rung"
-        daemon.up(Settings("database", folder), START_TIMEOUT_S)
+        daemon.start_daemon(DeploymentSettings("database", folder), START_TIMEOUT_S)
         try:
             CURRENT.write_text(dumped(folder))
         finally:
-            daemon.down(folder)
+            daemon.stop_deployment(folder)
     print(f"wrote {CURRENT}")
 
 

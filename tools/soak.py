@@ -35,7 +35,7 @@ from statistics import median
 import psutil
 
 from chandlery.node.chain.genesis import ConsensusConfig
-from chandlery.node.networks.layout import NetworkPlan, NodePlace, create_network
+from chandlery.node.networks.layout import LocalNode, NetworkPlan, create_network
 from tools.cluster import Cluster
 
 ACCELERATED = ConsensusConfig(
@@ -171,7 +171,7 @@ def inconclusive(slopes: dict[str, dict[str, Slope]]) -> list[str]:
     ]
 
 
-def sample_nodes(cluster: Cluster, places: Sequence[NodePlace]) -> list[Sample]:
+def sample_nodes(cluster: Cluster, places: Sequence[LocalNode]) -> list[Sample]:
     """Take a sample of every running node."""
     pids, found = cluster.processes(), []
     for at, place in enumerate(places):
@@ -193,7 +193,7 @@ def sample_nodes(cluster: Cluster, places: Sequence[NodePlace]) -> list[Sample]:
 
 
 @contextmanager
-def accelerated_network(directory: Path) -> Iterator[tuple[Cluster, list[NodePlace]]]:
+def accelerated_network(directory: Path) -> Iterator[tuple[Cluster, list[LocalNode]]]:
     """Run a new network that produces empty blocks as fast as it can."""
     plan = NetworkPlan(rpc_port=0, p2p_port=0, accounts=1, consensus=ACCELERATED)
     places = create_network(directory, plan)

@@ -30,14 +30,18 @@ from enum import Enum, IntEnum, StrEnum
 from statistics import median
 
 from chandlery.bench.analysis.faults import FaultTimeline
-from chandlery.bench.analysis.metrics import BY_NAME, values_of
+from chandlery.bench.analysis.metrics import METRICS_BY_NAME, metric_values
 from chandlery.bench.analysis.run import RunResult, TargetResult
-from chandlery.bench.analysis.statistics import TRIALS_MIN, Finding, compare
+from chandlery.bench.analysis.statistics import (
+    TRIALS_MIN,
+    ComparisonOutcome,
+    compare_medians,
+)
 from chandlery.bench.analysis.trial import TrialResult
-from chandlery.bench.results.descriptor import PLACE, Descriptor
+from chandlery.bench.results.descriptor import SITE_ROLE, Descriptor
 from chandlery.bench.results.folder import BY_COMMAND
 from chandlery.bench.workload.declared import BFT
-from chandlery.bench.workload.scenario import loads_of
+from chandlery.bench.workload.scenario import load_levels
 
 CLEAR_RATIO_MIN = 2.0
 """When there are too few trials for a confidence interval, two medians count as
@@ -46,10 +50,10 @@ different only if one is at least this many times the other.
 # Tolerance for calling a blockchain more expensive than another target. The
 # blockchain's median latency or CPU time must exceed the other target's by more than
 # this factor.
-NOTICED = 1.1
+NOTICEABLE_RATIO = 1.1
 
 
-class Unfit(StrEnum):
+class Disqualification(StrEnum):
     """The reason why a target cannot be recommended."""
 
     MISSING = "not measured"
@@ -58,10 +62,10 @@ class Unfit(StrEnum):
     MISSED = "missed the objective"
 
 
-BLANK = (Unfit.MISSING, Unfit.INVALID)
+NO_DATA_REASONS = (Disqualification.MISSING, Disqualification.INVALID)
 
 
-class Death(IntEnum):
+class FailureSeverity(IntEnum):
     """The effect of a component failure on customers, from least to most harmful."""
 
     SERVES_ON = 0
@@ -70,33 +74,33 @@ class Death(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class TargetSummary:
     """One target's results, as input to the recommendation. None means unknown.
 
-    `waits_ms` (median order latency) and `cpu_ms` (CPU time per order) hold one value
-    for each trial at the scenario's first load level.
+    `latencies_ms` (median order latency) and `cpu_ms` (CPU time per order) hold one
+    value for each trial at the scenario's first load level.
     """
 
     name: str
     is_chain: bool
-    survives_a_liar: bool = False
+    tolerates_byzantine: bool = False
     is_verified: bool = False
-    unfit: Unfit | None = None
-    death: Death | None = None
-    waits_ms: tuple[float, ...] = ()
+    disqualification: Disqualification | None = None
+    failure_severity: FailureSeverity | None = None
+    latencies_ms: tuple[float, ...] = ()
     cpu_ms: tuple[float, ...] = ()
-    is_death_invalid: bool = False
+    are_fault_trials_invalid: bool = False
     """Whether every trial that injected a fault into this target was invalid."""
     is_trust_unknown: bool = False
     is_unmetered: bool = False
 
     @property
-    def may_survive_a_liar(self) -> bool:
+    def may_tolerate_byzantine(self) -> bool:
         """Whether the target tolerates a Byzantine validator, or that is unknown."""
-        return self.survives_a_liar or self.is_trust_unknown
+        return self.tolerates_byzantine or self.is_trust_unknown
 
 
-class Case(Enum):
+class AdviceKind(Enum):
     """The kinds of recommendation."""
 
     BY_TRUST = "one for those who trust an operator, another for those who do not"
@@ -118,13 +122,13 @@ class Criterion(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class Selection:
     """The winning targets (several if the run cannot distinguish them), and the targets
     that each criterion eliminated.
     """
 
     names: tuple[str, ...] = ()
-    beaten: tuple[tuple[Criterion, tuple[str, ...]], ...] = ()
+    eliminated: tuple[tuple[Criterion, tuple[str, ...]], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,149 +137,182 @@ class Advice:
 
     `trusting` is the best choice if a single operator can be trusted, and `shared` is
     the best choice if not. `untold` lists the targets that lack valid measurements, or
-    for `Case.TRUST_UNKNOWN` the chains whose validators are unknown.
+    for `AdviceKind.TRUST_UNKNOWN` the chains whose validators are unknown.
     """
 
-    case: Case
-    trusting: Choice = Choice()
-    shared: Choice = Choice()
-    untold: tuple[str, ...] = ()
+    case: AdviceKind
+    for_trusted_operator: Selection = Selection()
+    for_shared_control: Selection = Selection()
+    unmeasured: tuple[str, ...] = ()
 
 
-def advise(standings: Sequence[Standing], margin: float = 1.1) -> Advice:
+def advise(standings: Sequence[TargetSummary], margin: float = 1.1) -> Advice:
     """Decide which target to recommend. Two results count as equivalent if they differ
     by no more than the factor `margin`.
     """
-    fit = [one for one in standings if one.unfit is None]
-    trusting = _choose(fit, margin, (Criterion.DEATH, Criterion.WAIT, Criterion.COST))
-    shared = _choose([one for one in fit if one.survives_a_liar], margin, [*Criterion])
-    unproven = {one.name for one in fit if one.is_death_invalid}
-    unproven &= {*trusting.names, *shared.names}
-    if untold := (*_untold(standings), *sorted(unproven)):
-        return Advice(Case.UNTOLD, trusting, shared, untold)
+    fit = [one for one in standings if one.disqualification is None]
+    trusted_choice = _select_best(
+        fit, margin, (Criterion.DEATH, Criterion.WAIT, Criterion.COST)
+    )
+    shared = _select_best(
+        [one for one in fit if one.tolerates_byzantine], margin, [*Criterion]
+    )
+    unproven = {one.name for one in fit if one.are_fault_trials_invalid}
+    unproven &= {*trusted_choice.names, *shared.names}
+    if unmeasured := (*_unmeasured_targets(standings), *sorted(unproven)):
+        return Advice(AdviceKind.UNTOLD, trusted_choice, shared, unmeasured)
     if not fit:
-        all_missed = all(one.unfit is Unfit.MISSED for one in standings)
-        return Advice(Case.NONE_HELD if all_missed else Case.NONE_FIT)
-    left = [one for one in fit if one.name in trusting.names]
+        all_missed = all(
+            one.disqualification is Disqualification.MISSED for one in standings
+        )
+        return Advice(AdviceKind.NONE_HELD if all_missed else AdviceKind.NONE_FIT)
+    finalists = [one for one in fit if one.name in trusted_choice.names]
     if not shared.names:
         if unknown := tuple(sorted(one.name for one in fit if one.is_trust_unknown)):
-            known = tuple(name for name in trusting.names if name not in unknown)
-            best = Choice(known or trusting.names, trusting.beaten)
-            return Advice(Case.TRUST_UNKNOWN, best, untold=unknown)
-        return Advice(Case.NO_CHAIN, trusting)
-    others = [one for one in left if not one.survives_a_liar]
+            known_trust = tuple(
+                name for name in trusted_choice.names if name not in unknown
+            )
+            best = Selection(
+                known_trust or trusted_choice.names, trusted_choice.eliminated
+            )
+            return Advice(AdviceKind.TRUST_UNKNOWN, best, unmeasured=unknown)
+        return Advice(AdviceKind.NO_CHAIN, trusted_choice)
+    others = [one for one in finalists if not one.tolerates_byzantine]
     chain = next(one for one in fit if one.name == shared.names[0])
-    if len(others) < len(left) and not any(_looks_dearer(chain, o) for o in others):
-        return Advice(Case.ONE, trusting, shared)
+    if len(others) < len(finalists) and not any(
+        _seems_costlier(chain, o) for o in others
+    ):
+        return Advice(AdviceKind.ONE, trusted_choice, shared)
     names = tuple(sorted(one.name for one in others))
-    return Advice(Case.BY_TRUST, Choice(names, trusting.beaten), shared)
+    return Advice(
+        AdviceKind.BY_TRUST, Selection(names, trusted_choice.eliminated), shared
+    )
 
 
-def _looks_dearer(one: Standing, other: Standing) -> bool:
+def _seems_costlier(one: TargetSummary, other: TargetSummary) -> bool:
     """Return whether `one` has a noticeably higher median latency or CPU time than
     `other`, or whether a CPU time is missing for that comparison.
 
     Statistical significance is not required. A run with few trials rarely reaches
     significance, and could then recommend a blockchain that is in fact more expensive.
     """
-    pairs = ((one.waits_ms, other.waits_ms), (one.cpu_ms, other.cpu_ms))
+    pairs = ((one.latencies_ms, other.latencies_ms), (one.cpu_ms, other.cpu_ms))
     return (
         one.is_unmetered
         or other.is_unmetered
         or any(
-            ours and theirs and median(ours) > NOTICED * median(theirs)
+            ours and theirs and median(ours) > NOTICEABLE_RATIO * median(theirs)
             for ours, theirs in pairs
         )
     )
 
 
-def _untold(standings: Sequence[Standing]) -> tuple[str, ...]:
+def _unmeasured_targets(summaries: Sequence[TargetSummary]) -> tuple[str, ...]:
     """Return the names of the targets whose missing measurements prevent a
     recommendation.
 
     Blockchains and centralized shops are considered separately. An unmeasured target
     matters only if no target of the same kind can be recommended.
     """
-    found: list[str] = []
+    unmeasured: list[str] = []
     for is_chain in (False, True):
-        world = [one for one in standings if one.is_chain is is_chain]
-        if not any(one.unfit is None for one in world):
-            found += [one.name for one in world if one.unfit in BLANK]
-    return tuple(sorted(found))
+        same_backend = [one for one in summaries if one.is_chain is is_chain]
+        if not any(one.disqualification is None for one in same_backend):
+            unmeasured += [
+                one.name
+                for one in same_backend
+                if one.disqualification in NO_DATA_REASONS
+            ]
+    return tuple(sorted(unmeasured))
 
 
-def _choose(
-    among: Sequence[Standing], margin: float, criteria: Sequence[Criterion]
-) -> Choice:
-    left = sorted(among, key=lambda one: one.name)
+def _select_best(
+    candidates: Sequence[TargetSummary], margin: float, criteria: Sequence[Criterion]
+) -> Selection:
+    remaining = sorted(candidates, key=lambda one: one.name)
     beaten = []
     for criterion in criteria:
-        better = BETTER[criterion]
-        kept = [o for o in left if not any(better(other, o, margin) for other in left)]
-        if len(kept) < len(left):
-            fallen = tuple(one.name for one in left if one not in kept)
+        better = IS_BETTER_BY_CRITERION[criterion]
+        survivors = [
+            o
+            for o in remaining
+            if not any(better(other, o, margin) for other in remaining)
+        ]
+        if len(survivors) < len(remaining):
+            fallen = tuple(one.name for one in remaining if one not in survivors)
             beaten.append((criterion, fallen))
-        left = kept
-    return Choice(tuple(one.name for one in left), tuple(beaten))
+        remaining = survivors
+    return Selection(tuple(one.name for one in remaining), tuple(beaten))
 
 
-def _dies_better(one: Standing, other: Standing, _: float) -> bool:
-    if one.death is None or other.death is None:
+def _tolerates_failure_better(
+    one: TargetSummary, other: TargetSummary, _: float
+) -> bool:
+    if one.failure_severity is None or other.failure_severity is None:
         return False
     if (
-        one.may_survive_a_liar is not other.may_survive_a_liar
-        and other.death < Death.CLOSED
+        one.may_tolerate_byzantine is not other.may_tolerate_byzantine
+        and other.failure_severity < FailureSeverity.CLOSED
     ):
         # Failover speed only reflects the configured timeouts. When a blockchain is
         # compared with a centralized shop, a target therefore ranks lower only if it
         # stays down.
         return False
-    return one.death < other.death
+    return one.failure_severity < other.failure_severity
 
 
-def is_less(ours: Sequence[float], theirs: Sequence[float], margin: float) -> bool:
+def is_clearly_lower(
+    ours: Sequence[float], theirs: Sequence[float], margin: float
+) -> bool:
     """Return whether the per-trial values `ours` are clearly lower than `theirs`."""
     if not ours or not theirs:
         return False
     if min(len(ours), len(theirs)) >= TRIALS_MIN:
-        return compare(ours, theirs, margin).finding is Finding.LOWER
+        return compare_medians(ours, theirs, margin).finding is ComparisonOutcome.LOWER
     return max(ours) < min(theirs) and median(theirs) >= CLEAR_RATIO_MIN * median(ours)
 
 
-BETTER: dict[Criterion, Callable[[Standing, Standing, float], bool]] = {
+IS_BETTER_BY_CRITERION: dict[
+    Criterion, Callable[[TargetSummary, TargetSummary, float], bool]
+] = {
     Criterion.VERIFIED: lambda one, other, _: one.is_verified > other.is_verified,
-    Criterion.DEATH: _dies_better,
-    Criterion.WAIT: lambda a, b, margin: is_less(a.waits_ms, b.waits_ms, margin),
-    Criterion.COST: lambda a, b, margin: is_less(a.cpu_ms, b.cpu_ms, margin),
+    Criterion.DEATH: _tolerates_failure_better,
+    Criterion.WAIT: lambda a, b, margin: is_clearly_lower(
+        a.latencies_ms, b.latencies_ms, margin
+    ),
+    Criterion.COST: lambda a, b, margin: is_clearly_lower(a.cpu_ms, b.cpu_ms, margin),
 }
 
 
 # Summarizing each target for the recommendation. Only valid trials count, except that a
 # lost or altered order disqualifies a target even in an invalid trial.
 #
-# PROVEN is the value of a trial's `reads` field if the clients verified the nodes'
-# responses.
-PROVEN = "proof"
+# VERIFIED_READS is the value of a trial's `reads` field if the clients verified the
+# nodes' responses.
+VERIFIED_READS = "proof"
 
 
-def standing_of(result: RunResult, target: TargetResult) -> Standing:
+def summarize_target(result: RunResult, target: TargetResult) -> TargetSummary:
     """Summarize one target's results as input to `advise`."""
     descriptor = target.descriptor
-    trials = target.at(result.load_names[0])
-    hit = [t for t in target.with_faults if any(f.not_run is None for f in t.faults)]
-    latencies_ms = values_of(trials, BY_NAME["order_latency_ms_p50"])
-    return Standing(
+    trials = target.valid_trials_at(result.load_names[0])
+    hit = [t for t in target.fault_trials if any(f.not_run is None for f in t.faults)]
+    latencies_ms = metric_values(trials, METRICS_BY_NAME["order_latency_ms_p50"])
+    return TargetSummary(
         name=target.name,
         is_chain=is_chain(result, target),
-        survives_a_liar=descriptor is not None and liars_survived(descriptor) > 0,
+        tolerates_byzantine=descriptor is not None
+        and byzantine_tolerated(descriptor) > 0,
         is_verified=any(is_verified(trial) for trial in trials),
-        unfit=unfit_of(result, target),
-        death=death_of(result, target),
-        waits_ms=() if result.is_crowded(result.load_names[0]) else tuple(latencies_ms),
-        cpu_ms=tuple(values_of(trials, BY_NAME["cpu_ms_per_order"])),
-        is_death_invalid=bool(hit) and not any(trial.is_valid for trial in hit),
+        disqualification=disqualification_of(result, target),
+        failure_severity=worst_failure_severity(result, target),
+        latencies_ms=()
+        if result.is_machine_busy(result.load_names[0])
+        else tuple(latencies_ms),
+        cpu_ms=tuple(metric_values(trials, METRICS_BY_NAME["cpu_ms_per_order"])),
+        are_fault_trials_invalid=bool(hit) and not any(trial.is_valid for trial in hit),
         is_trust_unknown=descriptor is not None and is_trust_unknown(descriptor),
-        is_unmetered=bool(target.unmetered),
+        is_unmetered=bool(target.unmetered_scope),
     )
 
 
@@ -285,11 +322,11 @@ def is_chain(result: RunResult, target: TargetResult) -> bool:
     """
     if target.descriptor is not None:
         return target.descriptor.world == "chain"
-    text = result.record.text_of(target.name)
+    text = result.record.requested_text(target.name)
     return text.startswith("validators-") or "chain=" in text.partition("://")[0]
 
 
-def validators_of(descriptor: Descriptor) -> int:
+def validator_count(descriptor: Descriptor) -> int:
     """Return the number of a target's validators, or 0 if it is unknown."""
     if descriptor.consensus is not None:
         return descriptor.consensus.validators
@@ -298,7 +335,7 @@ def validators_of(descriptor: Descriptor) -> int:
 
 def is_trust_unknown(descriptor: Descriptor) -> bool:
     """Return whether a target is a chain whose validators are unknown."""
-    return descriptor.world == "chain" and not validators_of(descriptor)
+    return descriptor.world == "chain" and not validator_count(descriptor)
 
 
 def is_bft(descriptor: Descriptor) -> bool:
@@ -306,70 +343,84 @@ def is_bft(descriptor: Descriptor) -> bool:
     return descriptor.consensus is None or descriptor.consensus.protocol == BFT
 
 
-def liars_survived(descriptor: Descriptor) -> int:
+def byzantine_tolerated(descriptor: Descriptor) -> int:
     """Return how many Byzantine validators a target tolerates: fewer than a third."""
-    return max(0, (validators_of(descriptor) - 1) // 3) if is_bft(descriptor) else 0
+    return max(0, (validator_count(descriptor) - 1) // 3) if is_bft(descriptor) else 0
 
 
 def is_verified(trial: TrialResult) -> bool:
     """Return whether the trial's clients verified the nodes' responses."""
-    return trial.record.reads == PROVEN
+    return trial.record.reads == VERIFIED_READS
 
 
-def unfit_of(result: RunResult, target: TargetResult) -> Unfit | None:
+def disqualification_of(
+    result: RunResult, target: TargetResult
+) -> Disqualification | None:
     """Return why a target cannot be recommended, or None if it can."""
     if not target.trials:
-        return Unfit.MISSING
+        return Disqualification.MISSING
     if not all(trial.passes for trial in target.trials):
-        return Unfit.WRONG
-    held = objective_held(at_fixed_loads(result, target))
-    if held is False:
-        return Unfit.MISSED
-    if held is None or not all(target.at(name) for name in fixed_loads(result)):
-        return Unfit.INVALID
+        return Disqualification.WRONG
+    met_slo = slo_verdict(fixed_rate_trials(result, target))
+    if met_slo is False:
+        return Disqualification.MISSED
+    if met_slo is None or not all(
+        target.valid_trials_at(name) for name in fixed_rate_load_names(result)
+    ):
+        return Disqualification.INVALID
     return None
 
 
-def objective_held(trials: Sequence[TrialResult]) -> bool | None:
+def slo_verdict(trials: Sequence[TrialResult]) -> bool | None:
     """Return whether the trials met the SLO.
 
     The result is False if any trial missed the SLO, and None if no trial could be
     judged.
     """
-    judged = [trial.objective.held for trial in trials]
-    return False if False in judged else any(judged) or None
+    verdicts = [trial.objective.held for trial in trials]
+    return False if False in verdicts else any(verdicts) or None
 
 
-def fixed_loads(result: RunResult) -> list[str]:
+def fixed_rate_load_names(result: RunResult) -> list[str]:
     """Return the names of the load levels that offer every target the same rate.
 
     The SLO is judged only at these levels. The other levels depend on each target's
     maximum throughput, and saturate the target on purpose.
     """
-    loads = loads_of(result.scenario)
+    loads = load_levels(result.scenario)
     fixed = [load.name for load in loads if load.of_knee is None]
     return fixed or [loads[0].name]
 
 
-def at_fixed_loads(result: RunResult, target: TargetResult) -> list[TrialResult]:
+def fixed_rate_trials(result: RunResult, target: TargetResult) -> list[TrialResult]:
     """Return a target's valid trials at the loads that have a fixed rate."""
-    return [trial for name in fixed_loads(result) for trial in target.at(name)]
+    return [
+        trial
+        for name in fixed_rate_load_names(result)
+        for trial in target.valid_trials_at(name)
+    ]
 
 
-def death_of(result: RunResult, target: TargetResult) -> Death | None:
+def worst_failure_severity(
+    result: RunResult, target: TargetResult
+) -> FailureSeverity | None:
     """Return the worst effect of any fault on customers, or None without faults."""
     allowed = 1 - result.scenario.objective.success_share
-    found = [
-        _harm(fault, _is_only(result, target.descriptor, fault), allowed)
-        for trial in target.with_faults
+    severities = [
+        _fault_severity(
+            fault, _hits_all_of_role(result, target.descriptor, fault), allowed
+        )
+        for trial in target.fault_trials
         if trial.is_valid
         for fault in trial.faults
         if fault.not_run is None
     ]
-    return max(found, default=None)
+    return max(severities, default=None)
 
 
-def _harm(fault: FaultTimeline, is_only: bool, allowed: float) -> Death:
+def _fault_severity(
+    fault: FaultTimeline, is_only: bool, allowed: float
+) -> FailureSeverity:
     """Classify the effect of one fault on customers.
 
     A shop can count as closed even though it recovered. That happens if the failed
@@ -381,26 +432,30 @@ def _harm(fault: FaultTimeline, is_only: bool, allowed: float) -> Death:
     back_s = None if recovery is None else recovery.availability_rto_s
     windows = () if recovery is None else recovery.windows
     if back_s is None and windows and not windows[-1].ok:
-        return Death.CLOSED
+        return FailureSeverity.CLOSED
     if fault.sells_again is False and fault.impact is not None and fault.impact.left:
-        return Death.CLOSED
+        return FailureSeverity.CLOSED
     was_mended = is_only and fault.running_s is not None and fault.kind != "crash"
     if was_mended and recovery is not None and fault.worst_second_share == 0:
         until_s = (fault.running_s or 0.0) - (fault.asked_s or 0.0)
         if back_s is None or back_s >= until_s - recovery.resolution_s:
-            return Death.CLOSED
-    left, came = who_left(fault)
-    return Death.TURNS_AWAY if left > allowed * came else Death.SERVES_ON
+            return FailureSeverity.CLOSED
+    abandoned, buyers = count_abandoning_buyers(fault)
+    return (
+        FailureSeverity.TURNS_AWAY
+        if abandoned > allowed * buyers
+        else FailureSeverity.SERVES_ON
+    )
 
 
-def who_left(fault: FaultTimeline) -> tuple[int, int]:
+def count_abandoning_buyers(fault: FaultTimeline) -> tuple[int, int]:
     """Return the number of buyers who got no order, and the number of all buyers."""
     if fault.impact is None:
         return fault.shoppers - fault.shoppers_served, fault.shoppers
     return fault.impact.left, fault.impact.buyers
 
 
-def _is_only(
+def _hits_all_of_role(
     result: RunResult, descriptor: Descriptor | None, fault: FaultTimeline
 ) -> bool:
     """Return whether a fault hit all components with the same role, such as all
@@ -412,10 +467,10 @@ def _is_only(
         fault.role and descriptor.components
     ):
         parts = len(descriptor.components), len(descriptor.endpoints)
-        return max(*parts, validators_of(descriptor)) == 1
-    if fault.role == PLACE:
-        from chandlery.bench.workload.sites import roles_only_in
+        return max(*parts, validator_count(descriptor)) == 1
+    if fault.role == SITE_ROLE:
+        from chandlery.bench.workload.sites import roles_only_at_site
 
         roles = {part.name: part.role for part in descriptor.components}
-        return bool(roles_only_in(result.scenario.sites, roles, fault.component))
+        return bool(roles_only_at_site(result.scenario.sites, roles, fault.component))
     return [part.role for part in descriptor.components].count(fault.role) == 1

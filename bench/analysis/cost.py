@@ -22,28 +22,33 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
 
-from chandlery.bench.errors import BenchError, Fields, nearest, reading
+from chandlery.bench.errors import (
+    BenchError,
+    Fields,
+    converting_read_errors,
+    suggest_closest_name,
+)
 from chandlery.bench.results.descriptor import COMPONENT_ROLES
 from chandlery.bench.results.document import (
     Block,
-    Bullets,
+    BulletList,
     Code,
-    Folded,
+    CollapsedDetails,
     Heading,
+    Paragraph,
     Row,
     Table,
-    Text,
     as_lines,
-    listed,
-    number,
+    format_number,
+    join_with_and,
     number_cell,
 )
-from chandlery.bench.results.folder import plain, read_typed, write_json
+from chandlery.bench.results.folder import read_typed, to_json_data, write_json
 from chandlery.common.documents import parse_toml, read_text
-from chandlery.common.settings import Within
+from chandlery.common.settings import NumberRange
 
-SHIPPED = Path(__file__).with_name("prices.toml")
-DEFAULT = "default"
+DEFAULT_PRICES_PATH = Path(__file__).with_name("prices.toml")
+DEFAULT_ROLE = "default"
 TEXT_BYTES_MAX = 1024 * 1024
 
 
@@ -61,36 +66,36 @@ class Prices:
     cores: int
     source: str
 
-    def hour_of(self, role: str) -> float:
+    def hourly_price(self, role: str) -> float:
         """Return the hourly price of a machine with this role."""
-        return self.machine_hour.get(role, self.machine_hour[DEFAULT])
+        return self.machine_hour.get(role, self.machine_hour[DEFAULT_ROLE])
 
 
 @dataclass(frozen=True, slots=True)
-class _Used:
+class _UsagePrices:
     core_hour: float
     gigabyte_sent: float
     gigabyte_written: float
 
 
 @dataclass(frozen=True, slots=True)
-class _Machine:
-    cores: Annotated[int, Within(1, 1024)]
+class _MachineSettings:
+    cores: Annotated[int, NumberRange(1, 1024)]
 
 
 def load_prices(path: Path | None) -> Prices:
     """Read a price list, by default the shipped example. Raises BenchError if a field
     is invalid or if a price is given for an unknown component role.
     """
-    path = path or SHIPPED
-    with reading():
+    path = path or DEFAULT_PRICES_PATH
+    with converting_read_errors():
         prices = parse_prices(read_text(path, TEXT_BYTES_MAX), path.name)
     roles = sorted(COMPONENT_ROLES)
     for role in prices.machine_hour:
-        if role not in roles and role != DEFAULT:
+        if role not in roles and role != DEFAULT_ROLE:
             raise BenchError(
                 f"{path.name}.machine_hour: no component has the role '{role}'; there "
-                f"are {', '.join(roles)}{nearest(role, roles)}"
+                f"are {', '.join(roles)}{suggest_closest_name(role, roles)}"
             )
     return prices
 
@@ -99,20 +104,24 @@ def parse_prices(text: str, where: str) -> Prices:
     """Parse a price list. Role names are not checked, because a list stored with an old
     run may use roles that no longer exist.
     """
-    with reading():
+    with converting_read_errors():
         fields = Fields(parse_toml(text, where), where)
-    fields.expect(("currency", "machine_hour", "used", "machine"))
-    hours = fields.take("machine_hour")
-    if not isinstance(hours, dict) or DEFAULT not in hours:
+    fields.declare_names(("currency", "machine_hour", "used", "machine"))
+    hours = fields.read_raw("machine_hour")
+    if not isinstance(hours, dict) or DEFAULT_ROLE not in hours:
         raise BenchError(f"{where}.machine_hour: prices by role and a 'default'")
     table = Fields(hours, f"{where}.machine_hour")
-    machine_hour = {str(role): table.number(str(role)) for role in hours}
-    used = fields.inner("used").record(_Used)
+    machine_hour = {str(role): table.read_number(str(role)) for role in hours}
+    used = fields.read_table("used").read_dataclass(_UsagePrices)
     # The table [machine] is retired, but is still accepted.
     has_machine = fields.has("machine")
-    cores = fields.inner("machine").record(_Machine).cores if has_machine else 2
+    cores = (
+        fields.read_table("machine").read_dataclass(_MachineSettings).cores
+        if has_machine
+        else 2
+    )
     currency = fields.text("currency")
-    fields.finish()
+    fields.reject_unknown()
     sent, written = used.gigabyte_sent, used.gigabyte_written
     return Prices(currency, machine_hour, used.core_hour, sent, written, cores, text)
 
@@ -123,7 +132,7 @@ DAILY_ORDERS = (1_000, 100_000)
 
 
 @dataclass(frozen=True, slots=True)
-class Usage:
+class ResourceUsage:
     """One component's resource use over a period. None means not measured."""
 
     role: str
@@ -137,10 +146,10 @@ class Usage:
         """Return the CPU seconds per order multiplied by `units` (1000 gives ms)."""
         return self.cpu_s * units / orders
 
-    def scaled(self, seconds: float) -> "Usage":
+    def scaled_to(self, seconds: float) -> "ResourceUsage":
         """Return this usage extrapolated to a period of `seconds`."""
         factor = seconds / self.seconds
-        return Usage(
+        return ResourceUsage(
             self.role,
             seconds,
             self.cpu_s * factor,
@@ -150,7 +159,9 @@ class Usage:
         )
 
 
-def used(first: Mapping[str, Any], last: Mapping[str, Any]) -> dict[str, Usage]:
+def usage_between(
+    first: Mapping[str, Any], last: Mapping[str, Any]
+) -> dict[str, ResourceUsage]:
     """Return each component's resource use between two samples. A component that is
     missing from the first sample counts from zero.
     """
@@ -163,7 +174,9 @@ def used(first: Mapping[str, Any], last: Mapping[str, Any]) -> dict[str, Usage]:
 
     counters = ("cpu_seconds", "write_bytes", "sent_bytes", "fsyncs")
     return {
-        now["name"]: Usage(now["role"], seconds, *(more(now, c) for c in counters))
+        now["name"]: ResourceUsage(
+            now["role"], seconds, *(more(now, c) for c in counters)
+        )
         for now in last["components"]
     }
 
@@ -172,8 +185,8 @@ def used(first: Mapping[str, Any], last: Mapping[str, Any]) -> dict[str, Usage]:
 class ComponentDemand:
     """One component's resource use per order at the measured load.
 
-    The `*_per_order` fields divide the total use, including idle use, by the number of
-    orders. `demand_s` is the extra CPU seconds per order, excluding idle use.
+    The `*_per_order_cells` fields divide the total use, including idle use, by the
+    number of orders. `demand_s` is the extra CPU seconds per order, excluding idle use.
     `rest_cpu_share` is the idle CPU use in cores.
     """
 
@@ -188,7 +201,7 @@ class ComponentDemand:
 
 
 @dataclass(frozen=True, slots=True)
-class Demand:
+class TargetDemand:
     """The resource use of all components of a target, over `orders` orders."""
 
     seconds: float
@@ -208,18 +221,18 @@ class Demand:
         return None if any(value is None for value in values) else sum(values)
 
 
-def demand_of(
-    loaded: Mapping[str, Usage], rest: Mapping[str, Usage], orders: int
-) -> Demand | None:
+def compute_demand(
+    loaded: Mapping[str, ResourceUsage], rest: Mapping[str, ResourceUsage], orders: int
+) -> TargetDemand | None:
     """Compute each component's resource use per order from its use under load and when
     idle (`rest`). Return None if no order was completed.
     """
     if not orders or not loaded:
         return None
-    found = []
+    components = []
     for name, usage in loaded.items():
-        idle = rest[name].scaled(usage.seconds)
-        found.append(
+        idle = rest[name].scaled_to(usage.seconds)
+        components.append(
             ComponentDemand(
                 name,
                 usage.role,
@@ -234,11 +247,11 @@ def demand_of(
             )
         )
     seconds = next(iter(loaded.values())).seconds
-    return Demand(seconds, orders, tuple(found))
+    return TargetDemand(seconds, orders, tuple(components))
 
 
 @dataclass(frozen=True, slots=True)
-class Price:
+class OrderCost:
     """The cost of one order, in the price list's currency.
 
     `used` is the cost of the resources consumed. `without` names the resources that
@@ -253,9 +266,9 @@ class Price:
     by_day: dict[int, float]
 
 
-def price_of(demand: Demand, prices: Prices) -> Price:
+def compute_order_cost(demand: TargetDemand, prices: Prices) -> OrderCost:
     """Price a target's demand with a price list."""
-    per_hour = sum(prices.hour_of(c.role) for c in demand.components)
+    per_hour = sum(prices.hourly_price(c.role) for c in demand.components)
     cpu_s, written, sent = (
         demand.total(figure)
         for figure in (
@@ -268,7 +281,7 @@ def price_of(demand: Demand, prices: Prices) -> Price:
     used += (written or 0.0) / GIGABYTE * prices.gigabyte_written
     used += (sent or 0.0) / GIGABYTE * prices.gigabyte_sent
     by_day = {orders: per_hour * 24 / orders for orders in DAILY_ORDERS}
-    return Price(
+    return OrderCost(
         per_hour,
         used,
         () if sent is not None else ("bytes sent",),
@@ -290,7 +303,7 @@ class CostResult:
     target: str
     missing: str | None = None
     durability: str = ""
-    demand: Demand | None = None
+    demand: TargetDemand | None = None
     not_measured: dict[str, str] = field(default_factory=dict)
     mix: dict[str, int] = field(default_factory=dict)
     unserved: int = 0
@@ -302,19 +315,19 @@ class _CostFile:
     prices: str
 
 
-def save(path: Path, results: Sequence[CostResult], price_list: str) -> None:
+def save_costs(path: Path, results: Sequence[CostResult], price_list: str) -> None:
     """Write the results of a run, with the price list that was used."""
-    targets = [plain(result) for result in results]
+    targets = [to_json_data(result) for result in results]
     write_json(path, {"schema": SCHEMA, "prices": price_list, "targets": targets})
 
 
-def read(path: Path) -> tuple[list[CostResult], str]:
+def load_costs(path: Path) -> tuple[list[CostResult], str]:
     """Read the results and the price list from a file, or raise BenchError."""
-    found: _CostFile = read_typed(path, _CostFile, "holds no costs")
-    return found.targets, found.prices
+    cost_file: _CostFile = read_typed(path, _CostFile, "holds no costs")
+    return cost_file.targets, cost_file.prices
 
 
-HEADER = (
+TABLE_HEADER = (
     "component",
     "CPU ms/order",
     "of it added",
@@ -323,38 +336,40 @@ HEADER = (
     "fsyncs/order",
     "disk bytes/order",
 )
-MEANING = (
+METHOD_NOTE = (
     "Counted under a steady load and charged to the orders in it, browsing included. "
     "CPU and disk are told by the supervisor, bytes sent (with headers) and fsyncs are "
     "counted by the kernel. Added is what an order takes beyond what the component "
     "uses at rest; n/a was not measured."
 )
-SOURCE = (
+PRICE_SOURCE_NOTE = (
     "By an example price list, unless one was given. The price by the hour assumes one "
     "machine for each component."
 )
-PROJECTION = "For a projection of capacity, run: chandlery compare --scenario scaling"
+PROJECTION_HINT = (
+    "For a projection of capacity, run: chandlery compare --scenario scaling"
+)
 
 
-def lines(result: CostResult, prices: Prices) -> list[str]:
+def format_costs(result: CostResult, prices: Prices) -> list[str]:
     """Format one target's costs as lines for a terminal."""
-    told = as_lines(_blocks(result, prices))
-    return [result.target, *(f"  {line}" for line in told)]
+    body_lines = as_lines(_target_cost_blocks(result, prices))
+    return [result.target, *(f"  {line}" for line in body_lines)]
 
 
-def blocks_of_run(run_folder: Path) -> list[Block]:
+def cost_report_blocks(run_folder: Path) -> list[Block]:
     """Return the report blocks for a run's costs, or none if they were not measured."""
-    results, prices = _read(run_folder)
+    results, prices = _load_run_costs(run_folder)
     if prices is None:
         return []
     blocks: list[Block] = []
     for result in results:
-        blocks += [Heading(result.target), *_blocks(result, prices)]
+        blocks += [Heading(result.target), *_target_cost_blocks(result, prices)]
     return [
-        Text(MEANING, "soft"),
+        Paragraph(METHOD_NOTE, "soft"),
         *blocks,
-        Text(PROJECTION, "soft"),
-        Folded(
+        Paragraph(PROJECTION_HINT, "soft"),
+        CollapsedDetails(
             "The price list (an example unless you gave one)", [Code(prices.source)]
         ),
     ]
@@ -364,86 +379,94 @@ def price_blocks(run_folder: Path) -> list[Block]:
     """Return a report table with each target's cost of 1,000 orders, both by resources
     consumed and by machine hours. Return [] if costs were not measured.
     """
-    results, prices = _read(run_folder)
+    results, prices = _load_run_costs(run_folder)
     if prices is None:
         return []
     money, rows = prices.currency, []
     for result in results:
         if result.demand is None:
             continue
-        price = price_of(result.demand, prices)
-        without = f" without {listed(list(price.without))}" if price.without else ""
+        price = compute_order_cost(result.demand, prices)
+        without = (
+            f" without {join_with_and(list(price.without))}" if price.without else ""
+        )
         by_day = price.by_day.values()
         rows.append(
             [
-                *(result.target, number(price.machines_per_hour)),
-                number(price.used * 1000) + without,
-                *(number(each * 1000) for each in by_day),
+                *(result.target, format_number(price.machines_per_hour)),
+                format_number(price.used * 1000) + without,
+                *(format_number(each * 1000) for each in by_day),
             ]
         )
     header = (
         *("target", f"machines, {money} an hour", f"1,000 orders by use, {money}"),
         *(f"by the hour at {n:,} a day, {money}" for n in DAILY_ORDERS),
     )
-    return [Table(header, rows), Text(SOURCE, "soft")] if rows else []
+    return [Table(header, rows), Paragraph(PRICE_SOURCE_NOTE, "soft")] if rows else []
 
 
-def _read(run_folder: Path) -> tuple[list[CostResult], Prices | None]:
+def _load_run_costs(run_folder: Path) -> tuple[list[CostResult], Prices | None]:
     path = run_folder / COST_FILE
     if not path.is_file():
         return [], None
-    results, price_list = read(path)
+    results, price_list = load_costs(path)
     return results, parse_prices(price_list, "the run's price list")
 
 
-def _blocks(result: CostResult, prices: Prices) -> list[Block]:
+def _target_cost_blocks(result: CostResult, prices: Prices) -> list[Block]:
     if result.demand is None:
-        why = result.missing or "no order became final while it was measured"
-        return [Text(f"not measured: {why}")]
-    table = Table(HEADER, _rows(result.demand))
-    return [table, Bullets(sentences(result, prices))]
+        reason = result.missing or "no order became final while it was measured"
+        return [Paragraph(f"not measured: {reason}")]
+    table = Table(TABLE_HEADER, _component_rows(result.demand))
+    return [table, BulletList(price_sentences(result, prices))]
 
 
-def sentences(result: CostResult, prices: Prices) -> list[str]:
+def price_sentences(result: CostResult, prices: Prices) -> list[str]:
     """Describe a target's prices, with their caveats."""
     demand = result.demand
     assert demand is not None
-    price = price_of(demand, prices)
+    price = compute_order_cost(demand, prices)
     money = prices.currency
-    said = [
-        f"Measured: {demand.orders} orders in {number(demand.seconds)} s "
-        f"({number(demand.orders_per_s)} a second); "
-        + listed([f"{count} {name}" for name, count in result.mix.items()])
+    result_lines = [
+        f"Measured: {demand.orders} orders in {format_number(demand.seconds)} s "
+        f"({format_number(demand.orders_per_s)} a second); "
+        + join_with_and([f"{count} {name}" for name, count in result.mix.items()])
         + f"; {result.unserved} not served."
     ]
-    without = f" (without {listed(list(price.without))})" if price.without else ""
-    said.append(
-        f"By use: {number(price.used * 1000)} {money} for 1,000 orders{without}. "
-        f"Machines: {number(price.machines_per_hour)} {money} an hour, so "
-        f"{number(price.at_measured_rate * 1000)} {money} for 1,000 orders at the "
-        "measured rate."
+    without = (
+        f" (without {join_with_and(list(price.without))})" if price.without else ""
     )
-    said += [_by_day(orders, each, money) for orders, each in price.by_day.items()]
-    said += [
+    result_lines.append(
+        f"By use: {format_number(price.used * 1000)} {money} for 1,000 "
+        f"orders{without}. "
+        f"Machines: {format_number(price.machines_per_hour)} {money} an hour, so "
+        f"{format_number(price.at_measured_rate * 1000)} {money} for 1,000 orders at "
+        "the measured rate."
+    )
+    result_lines += [
+        _daily_cost_sentence(orders, each, money)
+        for orders, each in price.by_day.items()
+    ]
+    result_lines += [
         f"Not measured: {what} ({why})." for what, why in result.not_measured.items()
     ]
-    return said
+    return result_lines
 
 
-def _by_day(orders: int, each: float, money: str) -> str:
+def _daily_cost_sentence(orders: int, each: float, money: str) -> str:
     return (
-        f"At {orders:,} orders a day: {number(each * 1000)} {money} of "
+        f"At {orders:,} orders a day: {format_number(each * 1000)} {money} of "
         "machine hours for 1,000 orders."
     )
 
 
-def as_json(result: CostResult, prices: Prices) -> dict[str, Any]:
+def cost_as_json(result: CostResult, prices: Prices) -> dict[str, Any]:
     """Return a target's demand and prices as JSON data. The keys of the former
     projection are kept for the programs that read them, but have no values.
     """
     if result.demand is None:
         return {"target": result.target, "missing": result.missing}
-    price = price_of(result.demand, prices)
+    price = compute_order_cost(result.demand, prices)
     return {
         "target": result.target,
         "orders_per_s": result.demand.orders_per_s,
@@ -459,7 +482,7 @@ def as_json(result: CostResult, prices: Prices) -> dict[str, Any]:
     }
 
 
-def _rows(demand: Demand) -> list[Row]:
+def _component_rows(demand: TargetDemand) -> list[Row]:
     """Return one table row per component, followed by the total."""
     rows: list[Row] = []
     for c in demand.components:

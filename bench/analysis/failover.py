@@ -8,21 +8,30 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from chandlery.bench.analysis.faults import CustomerImpact, FaultTimeline, disruptions
-from chandlery.bench.analysis.outage import RECOVERED_S, Period
+from chandlery.bench.analysis.faults import (
+    CustomerImpact,
+    FaultTimeline,
+    merge_outage_periods,
+)
+from chandlery.bench.analysis.outage import RECOVERY_GAP_S, Period
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.trial import TrialResult
-from chandlery.bench.results.descriptor import DETECTION, PLACE, PRIMARY, STANDBY
+from chandlery.bench.results.descriptor import (
+    DETECTION_KEY,
+    PRIMARY,
+    SITE_ROLE,
+    STANDBY,
+)
 from chandlery.bench.results.records import DetectionTimeout
 
-TIMERS = {
+TIMEOUT_NAMES_BY_ROLE = {
     PRIMARY: ("lease",),
     "database": ("lease",),
     STANDBY: ("standbys",),
     "web": ("balancer",),
     "edge": ("name servers",),
     "validator": ("round timer",),
-    PLACE: ("lease", "round timer"),
+    SITE_ROLE: ("lease", "round timer"),
 }
 """The names of the timeouts that detect a component's failure, by the component's role.
 The names match those in the target's descriptor.json.
@@ -51,7 +60,7 @@ class Outage:
         earlier releases kept only the longest one.
         """
         at_s = self.impact.at_s
-        periods = [(a - at_s, b - at_s) for a, b in _periods_of(self.impact)]
+        periods = [(a - at_s, b - at_s) for a, b in _outage_periods(self.impact)]
         if self.seconds is None:
             earlier = [period for period in periods if period[1] <= self.start_s]
             return [*earlier, (self.start_s, self.observed_s)]
@@ -82,15 +91,15 @@ class Outage:
         """Acknowledged orders lost (RPO); None if they could not be read back."""
         if self.trial.orders is None:
             return None
-        own = self.fault.orders_lost
-        return len(self.trial.orders.lost) if own is None else own
+        fault_losses = self.fault.orders_lost
+        return len(self.trial.orders.lost) if fault_losses is None else fault_losses
 
     @property
     def timeout(self) -> DetectionTimeout | None:
         """The timeout that detects this failure, if it is known."""
         software = self.target.descriptor.software if self.target.descriptor else {}
-        timeouts = self.trial.record.timeouts_or(software.get(DETECTION, ""))
-        names = TIMERS.get(self.fault.role, ())
+        timeouts = self.trial.record.detection_timeouts(software.get(DETECTION_KEY, ""))
+        names = TIMEOUT_NAMES_BY_ROLE.get(self.fault.role, ())
         return next((one for one in timeouts if one.name.startswith(names)), None)
 
     @property
@@ -99,7 +108,7 @@ class Outage:
         return None if (timeout := self.timeout) is None else timeout.text
 
 
-def _periods_of(impact: CustomerImpact) -> Sequence[Period]:
+def _outage_periods(impact: CustomerImpact) -> Sequence[Period]:
     if impact.periods_s is not None:
         return impact.periods_s
     return [impact.disruption_s or (impact.at_s, impact.blocked_to_s or impact.at_s)]
@@ -108,15 +117,15 @@ def _periods_of(impact: CustomerImpact) -> Sequence[Period]:
 def outages_of(target: TargetResult, trial: TrialResult) -> list[Outage]:
     """Return the outage of each fault that was injected in a trial."""
     injected = [(fault, fault.impact) for fault in trial.faults if fault.impact]
-    found = []
+    outages = []
     for fault, impact in injected:
         later = [other.at_s for _, other in injected if other.at_s > impact.at_s]
         end_s = min(later, default=trial.load_s)
-        periods = _periods_of(impact)
-        from_s, to_s = disruptions(impact.at_s, periods)[-1]
+        periods = _outage_periods(impact)
+        from_s, to_s = merge_outage_periods(impact.at_s, periods)[-1]
         # Ignore a short disruption at the very end of the observation period. Such a
         # disruption does not show that the target failed to recover.
-        is_lasting = from_s == impact.at_s or end_s - from_s >= RECOVERED_S
+        is_lasting = from_s == impact.at_s or end_s - from_s >= RECOVERY_GAP_S
         # A broken target may reject requests immediately, so that no buyer is seen
         # waiting. Therefore also check whether the last orders failed.
         still_fails = not later and fault.sells_again is False and impact.left > 0
@@ -125,12 +134,12 @@ def outages_of(target: TargetResult, trial: TrialResult) -> list[Outage]:
         if periods and not is_down:
             from_s = periods[0][0]
         times = end_s - impact.at_s, seconds, from_s - impact.at_s
-        found.append(Outage(target, trial, fault, impact, *times))
-    return found
+        outages.append(Outage(target, trial, fault, impact, *times))
+    return outages
 
 
 @dataclass(frozen=True, slots=True)
-class Experiment:
+class FaultExperiment:
     """One fault of the scenario, and the outages that the fault caused on each target.
 
     `number` distinguishes faults of the same kind in a trial: 1 for the first, 2 for
@@ -143,7 +152,7 @@ class Experiment:
     outages: dict[str, list[Outage]]
     """The outages by target, one per trial, including invalid trials."""
 
-    def worst(
+    def worst_outage(
         self, target: str, figure: Callable[[Outage], float] = lambda _: 0.0
     ) -> Outage | None:
         """Return the target's outage with the highest `figure` in a valid trial, and
@@ -162,25 +171,25 @@ class Experiment:
         )
 
 
-def experiments_of(result: RunResult) -> list[Experiment]:
+def group_fault_experiments(result: RunResult) -> list[FaultExperiment]:
     """Group the run's outages by fault, in the scenario's order.
 
     "crash" faults are sorted last because they are the least informative: the crashed
     process simply restarts.
     """
-    found: dict[tuple[str, str, int], Experiment] = {}
-    for target in result.measured:
-        for trial in target.with_faults:
-            seen = Counter[str]()
+    experiments: dict[tuple[str, str, int], FaultExperiment] = {}
+    for target in result.measured_targets:
+        for trial in target.fault_trials:
+            kind_counts = Counter[str]()
             for outage in outages_of(target, trial):
                 kind = outage.fault.kind
-                seen[kind] += 1
-                key = (trial.load_name, kind, seen[kind])
-                experiment = found.setdefault(key, Experiment(*key, {}))
+                kind_counts[kind] += 1
+                key = (trial.load_name, kind, kind_counts[kind])
+                experiment = experiments.setdefault(key, FaultExperiment(*key, {}))
                 experiment.outages.setdefault(target.name, []).append(outage)
     names = [*result.load_names, *result.scenario.fault_trials]
     order = {name: position for position, name in enumerate(names)}
     return sorted(
-        found.values(),
+        experiments.values(),
         key=lambda one: (one.kind == "crash", order.get(one.load_name, 0)),
     )

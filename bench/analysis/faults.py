@@ -23,26 +23,26 @@ from heapq import nlargest
 from statistics import median
 from typing import Any
 
-from chandlery.bench.analysis.outage import RECOVERED_S as RECOVERED_S
+from chandlery.bench.analysis.outage import RECOVERY_GAP_S as RECOVERY_GAP_S
 from chandlery.bench.analysis.outage import (
     OutageFigures,
     Period,
-    Wait,
+    RequestWait,
     buyer_wait,
     measure_outage,
-    wait_of,
+    operation_wait,
 )
 from chandlery.bench.analysis.statistics import (
-    Recovery,
-    Sample,
-    cut_windows,
+    RecoveryTimes,
+    RequestSample,
     rank_quantile_ms,
-    recovery,
+    recovery_times,
+    split_into_windows,
     window_width_s,
-    worst_share,
+    worst_success_rate,
 )
 from chandlery.bench.analysis.terms import (
-    has_counted,
+    has_counted_operation,
 )
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.results.samples import NS_PER_MS, NS_PER_S, Record
@@ -50,7 +50,7 @@ from chandlery.bench.workload.scenario import Objective, Scenario
 
 # A target counts as selling again if any of this many most recent order requests
 # succeeded.
-LAST_REQUESTS = 10
+FINAL_REQUEST_COUNT = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +90,7 @@ class CustomerImpact:
 
 
 @dataclass(frozen=True, slots=True)
-class _Buyer:
+class _BuyerWait:
     """The period during which one buyer waited for the shop.
 
     This is normally the period of the order request. An earlier step of the session is
@@ -110,33 +110,33 @@ def customer_impacts(
     """
     deaths_ns = sorted(int(at_s * NS_PER_S) for at_s in deaths_s)
     limit_ns = int(scenario.objective.order_latency_ms * NS_PER_MS)
-    hit: list[list[_Buyer]] = [[] for _ in deaths_ns]
-    for buyer in _buyers(records, scenario):
+    hit: list[list[_BuyerWait]] = [[] for _ in deaths_ns]
+    for buyer in _buyer_waits(records, scenario):
         if deaths_ns and buyer.ended_ns >= deaths_ns[0]:
             decided_ns = min(buyer.ended_ns, buyer.began_ns + limit_ns)
-            death = bisect_right(deaths_ns, decided_ns) - 1
-            hit[max(0, death)].append(buyer)
-    outages = _outages(records, scenario, [ns / NS_PER_S for ns in deaths_ns])
+            fault_index = bisect_right(deaths_ns, decided_ns) - 1
+            hit[max(0, fault_index)].append(buyer)
+    outages = _measure_outages(records, scenario, [ns / NS_PER_S for ns in deaths_ns])
     return [
-        _impact(at_ns, buyers, outage, scenario.objective)
+        _customer_impact(at_ns, buyers, outage, scenario.objective)
         for at_ns, buyers, outage in zip(deaths_ns, hit, outages, strict=True)
     ]
 
 
-def _outages(
+def _measure_outages(
     records: Sequence[Record], scenario: Scenario, faults_s: Sequence[float]
 ) -> list[OutageFigures]:
     """Return the outage of each fault. `faults_s` holds their sorted times."""
     limit_s = scenario.objective.order_latency_ms / 1000
     steps = {kind.name: kind.steps for kind in scenario.sessions}
     measured = scenario.workload.counted
-    waits: list[list[Wait]] = [[] for _ in faults_s]
+    waits: list[list[RequestWait]] = [[] for _ in faults_s]
     for record in records if faults_s else ():
         steps_left = steps.get(record.visit, ())[record.step :]
         wait = buyer_wait(
-            wait_of(record), record.operation, steps_left, limit_s, measured
+            operation_wait(record), record.operation, steps_left, limit_s, measured
         )
-        if wait is not None and not record.is_cut_short:
+        if wait is not None and not record.is_interrupted:
             decided_s = min(wait.end_s, wait.start_s + limit_s)
             waits[max(0, bisect_right(faults_s, decided_s) - 1)].append(wait)
     return [
@@ -145,40 +145,45 @@ def _outages(
     ]
 
 
-def _buyers(records: Sequence[Record], scenario: Scenario) -> list[_Buyer]:
-    """Return one `_Buyer` for every client session that intended to order."""
+def _buyer_waits(records: Sequence[Record], scenario: Scenario) -> list[_BuyerWait]:
+    """Return one `_BuyerWait` for every client session that intended to order."""
     workload = scenario.workload
-    buying = {k.name for k in scenario.sessions if has_counted(workload, k.steps)}
-    found = []
+    buying = {
+        k.name for k in scenario.sessions if has_counted_operation(workload, k.steps)
+    }
+    waits = []
     # Operations that came before the order and missed the SLO, by session number.
     delayed: dict[int, Record] = {}
     for record in records:
-        if record.is_cut_short:
+        if record.is_interrupted:
             continue
         is_ok = record.outcome == "ok"
         if record.operation in workload.counted:
             late = delayed.pop(record.session, record)
             waited = late if is_ok and late.latency_ns > record.latency_ns else record
-            found.append(_Buyer(waited.intended_ns, waited.final_ns, is_ok))
+            waits.append(_BuyerWait(waited.intended_ns, waited.final_ns, is_ok))
         elif scenario.objective.is_met(is_ok, record.latency_ns):
             continue
-        elif _comes_before_order(record, scenario, buying):
+        elif _precedes_order(record, scenario, buying):
             if is_ok:
                 delayed[record.session] = record
             else:
-                found.append(_Buyer(record.intended_ns, record.final_ns, False))
-    return found
+                waits.append(_BuyerWait(record.intended_ns, record.final_ns, False))
+    return waits
 
 
-def _comes_before_order(record: Record, scenario: Scenario, buying: set[str]) -> bool:
+def _precedes_order(record: Record, scenario: Scenario, buying: set[str]) -> bool:
     if record.visit not in buying:
         return False
     (steps,) = (k.steps for k in scenario.sessions if k.name == record.visit)
-    return has_counted(scenario.workload, steps[record.step :])
+    return has_counted_operation(scenario.workload, steps[record.step :])
 
 
-def _impact(
-    at_ns: int, buyers: Sequence[_Buyer], outage: OutageFigures, objective: Objective
+def _customer_impact(
+    at_ns: int,
+    buyers: Sequence[_BuyerWait],
+    outage: OutageFigures,
+    objective: Objective,
 ) -> CustomerImpact:
     blocked = [
         buyer
@@ -198,7 +203,7 @@ def _impact(
         longest_wait_ms=max(bought_ns) / NS_PER_MS if bought_ns else None,
         patience_of_who_left_ms=median(left_ns) / NS_PER_MS if left_ns else None,
         disruption_s=max(
-            disruptions(at_ns / NS_PER_S, outage.periods_s),
+            merge_outage_periods(at_ns / NS_PER_S, outage.periods_s),
             key=lambda period: period[1] - period[0],
         ),
         periods_s=outage.periods_s,
@@ -206,13 +211,13 @@ def _impact(
     )
 
 
-def disruptions(fault_s: float, periods_s: Sequence[Period]) -> list[Period]:
-    """Join the periods outside the SLO that are less than RECOVERED_S seconds apart.
+def merge_outage_periods(fault_s: float, periods_s: Sequence[Period]) -> list[Period]:
+    """Join the periods outside the SLO that are less than RECOVERY_GAP_S seconds apart.
     The first disruption starts at the fault, and may be empty.
     """
     joined = [(fault_s, fault_s)]
     for start_s, end_s in periods_s:
-        if start_s - joined[-1][1] < RECOVERED_S:
+        if start_s - joined[-1][1] < RECOVERY_GAP_S:
             joined[-1] = joined[-1][0], end_s
         else:
             joined.append((start_s, end_s))
@@ -235,7 +240,7 @@ class FaultTimeline:
     dead_s: float | None
     running_s: float | None
     not_run: str | None
-    recovery: Recovery | None
+    recovery: RecoveryTimes | None
     requests_failed: int
     operations_unserved: int
     last_failure_s: float | None
@@ -265,20 +270,22 @@ def fault_timelines(
 ) -> list[FaultTimeline]:
     """Return the faults of a trial in the order of injection. `lost` holds the
     references of lost orders, if the orders were read back."""
-    courses: list[list[dict[str, Any]]] = []
+    event_groups: list[list[dict[str, Any]]] = []
     latest: dict[tuple[str, str], list[dict[str, Any]]] = {}
     for event in raw.events:
         key = (event["component"], event["fault"])
         if event["event"] == "asked" or key not in latest:
             latest[key] = []
-            courses.append(latest[key])
+            event_groups.append(latest[key])
         latest[key].append(event)
-    injected = [c for c in courses if all(e["event"] != "not_run" for e in c)]
-    start_of = _shared_starts(
+    injected = [c for c in event_groups if all(e["event"] != "not_run" for e in c)]
+    start_of = _simultaneous_start_times(
         (c[0]["at_ns"] / 1e9 for c in injected if c[0]["event"] == "asked"), scenario
     )
     moments_s = sorted({*start_of.values()})
-    found = [_course(raw, scenario, baseline, c, moments_s) for c in courses]
+    timelines = [
+        _build_timeline(raw, scenario, baseline, c, moments_s) for c in event_groups
+    ]
     impacts = customer_impacts(raw.records, scenario, moments_s)
     by_moment = dict(zip(moments_s, impacts, strict=True))
     # Attribute each lost order to the first fault after the order was sent. If no fault
@@ -296,17 +303,19 @@ def fault_timelines(
             impact=by_moment[start_of[course.asked_s]],
             orders_lost=None if lost is None else losses[start_of[course.asked_s]],
         )
-        for course in found
+        for course in timelines
     ]
 
 
-def _shared_starts(asked_s: Iterable[float], scenario: Scenario) -> dict[float, float]:
+def _simultaneous_start_times(
+    asked_s: Iterable[float], scenario: Scenario
+) -> dict[float, float]:
     """Map each fault's time to the time of the first fault that began together with it.
 
     A waiting buyer is affected only after the SLO's latency limit. If the next fault
     came sooner, it would get all the blame, and the first would appear harmless.
     """
-    together_s = min(scenario.objective.order_latency_ms / 1000, RECOVERED_S)
+    together_s = min(scenario.objective.order_latency_ms / 1000, RECOVERY_GAP_S)
     starts, first_s = {}, -math.inf
     for at_s in sorted(asked_s):
         if at_s - first_s >= together_s:
@@ -315,7 +324,7 @@ def _shared_starts(asked_s: Iterable[float], scenario: Scenario) -> dict[float, 
     return starts
 
 
-def _course(
+def _build_timeline(
     raw: RawTrial,
     scenario: Scenario,
     baseline: Sequence[Record],
@@ -333,19 +342,19 @@ def _course(
     start_s = math.inf if asked_s is None else asked_s
     next_s = min((at_s for at_s in moments_s if at_s > start_s), default=math.inf)
     end_s = min(next_s, scenario.phases.load_s)
-    touched = _after(raw.records, start_s)
+    touched = _records_ending_after(raw.records, start_s)
     # Leave out operations that were still in progress when the next fault began; they
     # count towards the next fault.
     after = [record for record in touched if record.final_ns < next_s * 1e9]
     requests = [
         sample
-        for sample in samples_of(touched)
+        for sample in request_samples(touched)
         if start_s * 1e9 <= sample.at_ns < next_s * 1e9 - sample.latency_ns
     ]
-    visits: dict[int, bool] = {}
+    session_ok: dict[int, bool] = {}
     for record in after:
-        served = record.outcome == "ok" and visits.get(record.session, True)
-        visits[record.session] = served
+        served = record.outcome == "ok" and session_ok.get(record.session, True)
+        session_ok[record.session] = served
     orders = [r for r in after if r.operation in scenario.workload.counted]
     orders_ms = [r.latency_ns / 1e6 for r in orders if r.outcome != "failed"]
     return FaultTimeline(
@@ -356,57 +365,61 @@ def _course(
         dead_s=dead_s,
         running_s=running_s,
         not_run=not_run,
-        recovery=_recovery(scenario, baseline, requests, asked_s, end_s),
+        recovery=_measure_recovery(scenario, baseline, requests, asked_s, end_s),
         requests_failed=sum(not sample.ok for sample in requests),
         operations_unserved=sum(record.outcome != "ok" for record in after),
-        last_failure_s=_last_failure(requests),
-        worst_second_share=worst_share(requests, 1.0),
-        worst_10_s_share=worst_share(requests, 10.0) if end_s - start_s >= 10 else None,
-        worst_60_s_share=worst_share(requests, 60.0) if end_s - start_s >= 60 else None,
-        shoppers=len(visits),
-        shoppers_served=sum(visits.values()),
+        last_failure_s=_last_failure_time_s(requests),
+        worst_second_share=worst_success_rate(requests, 1.0),
+        worst_10_s_share=worst_success_rate(requests, 10.0)
+        if end_s - start_s >= 10
+        else None,
+        worst_60_s_share=worst_success_rate(requests, 60.0)
+        if end_s - start_s >= 60
+        else None,
+        shoppers=len(session_ok),
+        shoppers_served=sum(session_ok.values()),
         slowest_order_ms=max(orders_ms, default=None),
-        sells_again=_sells_at_the_end(orders),
+        sells_again=_is_selling_at_end(orders),
     )
 
 
-def _sells_at_the_end(orders: Sequence[Record]) -> bool | None:
-    requests = samples_of(orders)
-    last = nlargest(LAST_REQUESTS, requests, key=lambda request: request.at_ns)
+def _is_selling_at_end(orders: Sequence[Record]) -> bool | None:
+    requests = request_samples(orders)
+    last = nlargest(FINAL_REQUEST_COUNT, requests, key=lambda request: request.at_ns)
     return any(request.ok for request in last) if last else None
 
 
-def _last_failure(requests: Sequence[Sample]) -> float | None:
+def _last_failure_time_s(requests: Sequence[RequestSample]) -> float | None:
     """Return the time in seconds at which the last failed request ended."""
     ends = [(s.at_ns + s.latency_ns) / 1e9 for s in requests if not s.ok]
     return max(ends, default=None)
 
 
-def _after(records: Sequence[Record], moment_s: float) -> list[Record]:
+def _records_ending_after(records: Sequence[Record], moment_s: float) -> list[Record]:
     """Return the operations that ended at or after `moment_s`."""
     return [record for record in records if record.final_ns >= moment_s * 1e9]
 
 
-def _recovery(
+def _measure_recovery(
     scenario: Scenario,
     baseline: Sequence[Record],
-    requests: Sequence[Sample],
+    requests: Sequence[RequestSample],
     asked_s: float | None,
     end_s: float,
-) -> Recovery | None:
+) -> RecoveryTimes | None:
     if asked_s is None:
         return None
-    before = samples_of(baseline)
+    before = request_samples(baseline)
     width_s = window_width_s(len(before) / scenario.phases.baseline_s)
-    windows = cut_windows(requests, asked_s, end_s, width_s)
+    windows = split_into_windows(requests, asked_s, end_s, width_s)
     usual_p99_ms = rank_quantile_ms([sample.latency_ns for sample in before], 0.99)
-    return recovery(windows, asked_s, usual_p99_ms)
+    return recovery_times(windows, asked_s, usual_p99_ms)
 
 
-def samples_of(records: Sequence[Record]) -> list[Sample]:
+def request_samples(records: Sequence[Record]) -> list[RequestSample]:
     """Return one sample for each request of the operations, including retries."""
     return [
-        Sample(
+        RequestSample(
             attempt.sent_ns, attempt.outcome == "ok", attempt.ended_ns - attempt.sent_ns
         )
         for record in records

@@ -1,7 +1,8 @@
 """The metrics that reports show, and their values over a set of trials.
 
     metric = result.metrics["cpu_ms_per_order"]
-    values_of(target.at("low"), metric), interval_of(target.at("low"), metric)
+    trials = target.valid_trials_at("low")
+    metric_values(trials, metric), metric_median_interval(trials, metric)
 
 A metric has the same name for every workload, so that programs can rely on it. Its
 label and unit use the workload's words. A user's workload also has one metric for each
@@ -13,22 +14,22 @@ from dataclasses import dataclass
 from functools import cache
 
 from chandlery.bench.analysis.statistics import (
-    Interval,
     LatencyHistogram,
     LatencySummary,
+    MedianInterval,
     median_interval,
-    summarize,
+    summarize_latency,
 )
 from chandlery.bench.analysis.terms import (
     printable,
-    terms_of,
+    workload_wording,
 )
 from chandlery.bench.analysis.trial import TrialResult
-from chandlery.bench.results.folder import IDLE_CORES
+from chandlery.bench.results.folder import IDLE_CORES_KEY
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.shop import SHOP
 
-Figure = Callable[[TrialResult], float | None]
+MetricExtractor = Callable[[TrialResult], float | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,38 +42,38 @@ class Metric:
     words: str
     unit: str
     more_is_better: bool
-    figure: Figure
+    figure: MetricExtractor
     is_compared: bool = True
     """Whether reports give the metric's ratios between targets and between runs."""
     operation: str = ""
     """The operation whose latency this is, unless it is about the counted ones."""
 
 
-def _latency(quantile: float, operation: str = "") -> Figure:
+def _latency_extractor(quantile: float, operation: str = "") -> MetricExtractor:
     def figure(trial: TrialResult) -> float | None:
-        found = trial.operations.get(operation) if operation else trial.counted
+        found = trial.operations.get(operation) if operation else trial.counted_result
         return None if found is None else found.latency.quantiles_ms[quantile]
 
     return figure
 
 
-def _cpu(trial: TrialResult) -> float | None:
+def _cpu_ms_per_order(trial: TrialResult) -> float | None:
     return None if trial.cost is None else trial.cost.cpu_ms_per_order
 
 
-def _idle(trial: TrialResult) -> float | None:
-    cores: float | None = trial.record.provisioning.get(IDLE_CORES)
+def _idle_cores(trial: TrialResult) -> float | None:
+    cores: float | None = trial.record.provisioning.get(IDLE_CORES_KEY)
     return cores
 
 
-def _idle_rounded(trial: TrialResult) -> float | None:
+def _rounded_idle_cores(trial: TrialResult) -> float | None:
     """Round the idle CPU to 0.01 cores, the resolution of a short measurement."""
-    cores = _idle(trial)
+    cores = _idle_cores(trial)
     return None if cores is None else round(cores, 2)
 
 
-def _additional_cpu(trial: TrialResult) -> float | None:
-    cost, idle = trial.cost, _idle(trial)
+def _marginal_cpu_ms(trial: TrialResult) -> float | None:
+    cost, idle = trial.cost, _idle_cores(trial)
     if cost is None or idle is None or not cost.orders:
         return None
     additional_s = cost.cpu_s - idle * cost.seconds
@@ -81,44 +82,53 @@ def _additional_cpu(trial: TrialResult) -> float | None:
     return additional_s * 1000 / cost.orders if additional_s > 0 else None
 
 
-def _disk(trial: TrialResult) -> float | None:
+def _written_kb_per_order(trial: TrialResult) -> float | None:
     written = None if trial.cost is None else trial.cost.written_bytes_per_order
     return None if written is None else written / 1000
 
 
-def _goodput(trial: TrialResult) -> float:
+def _goodput_per_s(trial: TrialResult) -> float:
     return trial.goodput_orders_per_s
 
 
 @cache
-def metrics_of(workload: WorkloadProfile) -> tuple[Metric, ...]:
+def workload_metrics(workload: WorkloadProfile) -> tuple[Metric, ...]:
     """Return a workload's metrics, in the order in which reports list them."""
-    terms = terms_of(workload)
+    terms = workload_wording(workload)
     latencies = [
         Metric(
             f"order_latency_ms_p{p}",
             f"{terms.subject} latency p{p}",
             "ms",
             False,
-            _latency(p / 100),
+            _latency_extractor(p / 100),
         )
         for p in (50, 95, 99)
     ]
     resources = (
-        ("idle_cores", "Idle CPU", "cores", _idle_rounded),
+        ("idle_cores", "Idle CPU", "cores", _rounded_idle_cores),
         (
             "cpu_ms_per_additional_order",
             f"CPU per additional {terms.one}",
             "ms",
-            _additional_cpu,
+            _marginal_cpu_ms,
         ),
-        ("disk_kb_per_order", f"Disk writes per {terms.one}", "kB", _disk),
+        (
+            "disk_kb_per_order",
+            f"Disk writes per {terms.one}",
+            "kB",
+            _written_kb_per_order,
+        ),
     )
     return (
         *latencies,
         *_operation_metrics(workload),
-        Metric("cpu_ms_per_order", f"CPU per {terms.one}", "ms", False, _cpu),
-        Metric("goodput_orders_per_s", "Throughput", terms.rate, True, _goodput),
+        Metric(
+            "cpu_ms_per_order", f"CPU per {terms.one}", "ms", False, _cpu_ms_per_order
+        ),
+        Metric(
+            "goodput_orders_per_s", "Throughput", terms.rate_unit, True, _goodput_per_s
+        ),
         *(
             Metric(name, words, unit, False, figure, is_compared=False)
             for name, words, unit, figure in resources
@@ -138,38 +148,47 @@ def _operation_metrics(workload: WorkloadProfile) -> list[Metric]:
             if (name,) != workload.counted
         }
     return [
-        Metric(key, words, "ms", False, _latency(0.5, name), operation=name)
+        Metric(key, words, "ms", False, _latency_extractor(0.5, name), operation=name)
         for name, (key, words) in labels.items()
     ]
 
 
-BY_NAME = {metric.name: metric for metric in metrics_of(SHOP)}
+METRICS_BY_NAME = {metric.name: metric for metric in workload_metrics(SHOP)}
 """The shop's metrics. `RunResult.metrics` has those of any workload."""
-METRICS = tuple(metric for metric in BY_NAME.values() if metric.is_compared)
-RESOURCES = tuple(metric for metric in BY_NAME.values() if not metric.is_compared)
+COMPARED_METRICS = tuple(
+    metric for metric in METRICS_BY_NAME.values() if metric.is_compared
+)
+RESOURCE_METRICS = tuple(
+    metric for metric in METRICS_BY_NAME.values() if not metric.is_compared
+)
 """Metrics that are given for each target, but are not compared between targets. Only
 figures.json has the CPU per additional order, which depends too much on the load.
 """
-METERED = ("cpu_ms_per_order", *(metric.name for metric in RESOURCES))
+SUMMED_METRIC_NAMES = (
+    "cpu_ms_per_order",
+    *(metric.name for metric in RESOURCE_METRICS),
+)
 """The names of the metrics that add up the resource use of all components."""
 
 
-def values_of(trials: Sequence[TrialResult], metric: Metric) -> list[float]:
+def metric_values(trials: Sequence[TrialResult], metric: Metric) -> list[float]:
     """Return the metric's value in each trial that has one."""
-    found = (metric.figure(trial) for trial in trials)
-    return [value for value in found if value is not None]
+    values = (metric.figure(trial) for trial in trials)
+    return [value for value in values if value is not None]
 
 
-def interval_of(trials: Sequence[TrialResult], metric: Metric) -> Interval | None:
+def metric_median_interval(
+    trials: Sequence[TrialResult], metric: Metric
+) -> MedianInterval | None:
     """Return a metric's median over the trials, with its confidence interval. Return
     None if fewer than six trials have a value.
     """
-    return median_interval(values_of(trials, metric))
+    return median_interval(metric_values(trials, metric))
 
 
-def pooled(trials: Sequence[TrialResult], operation: str) -> LatencySummary:
+def pooled_latency(trials: Sequence[TrialResult], operation: str) -> LatencySummary:
     """Summarize an operation's latencies over all trials as one distribution."""
     total = LatencyHistogram()
     for trial in trials:
         total.merge(trial.operations[operation].distribution)
-    return summarize(total)
+    return summarize_latency(total)

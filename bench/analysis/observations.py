@@ -10,7 +10,7 @@ from chandlery.bench.results.history import RawTrial
 
 
 @dataclass(frozen=True, slots=True)
-class Blocks:
+class BlockStatistics:
     """The blocks that the client observed during the load. A block's time is when the
     client had both the block and its receipts, in seconds since the start of the load.
     """
@@ -27,31 +27,33 @@ class Blocks:
     """
 
 
-def blocks_of(observations: list[dict[str, Any]], load_s: float) -> Blocks | None:
+def summarize_blocks(
+    observations: list[dict[str, Any]], load_s: float
+) -> BlockStatistics | None:
     """Summarize the blocks that became final during the load, if there are any."""
-    seen = sorted(
+    final_blocks = sorted(
         (line["final_ns"] / 1e9, line["transactions"])
         for line in observations
         if "final_ns" in line and 0 <= line["final_ns"] / 1e9 <= load_s
     )
-    if not seen:
+    if not final_blocks:
         return None
-    moments = [moment for moment, _ in seen]
+    moments = [moment for moment, _ in final_blocks]
     gaps = [(after - before, before) for before, after in pairwise(moments)]
     longest = max(gaps, default=None)
-    return Blocks(
+    return BlockStatistics(
         moments,
         median(gap for gap, _ in gaps) if gaps else None,
         None if longest is None else longest[0],
         None if longest is None else longest[1],
-        max(count for _, count in seen),
-        sum(count for _, count in seen),
+        max(count for _, count in final_blocks),
+        sum(count for _, count in final_blocks),
         sum(line.get("signed_anew", 0) for line in observations),
-        _spent(observations, load_s),
+        _verifying_cpu_s(observations, load_s),
     )
 
 
-def _spent(observations: list[dict[str, Any]], load_s: float) -> float | None:
+def _verifying_cpu_s(observations: list[dict[str, Any]], load_s: float) -> float | None:
     samples = [
         line["verifying_cpu_s"]
         for line in observations
@@ -71,15 +73,17 @@ class LimitHit:
     message: str
 
 
-def merged_hits(hits: Iterable[LimitHit]) -> list[LimitHit]:
+def merge_limit_hits(hits: Iterable[LimitHit]) -> list[LimitHit]:
     """Add up the requests that hit the same limit."""
-    found: dict[str, LimitHit] = {}
+    by_limit: dict[str, LimitHit] = {}
     for hit in hits:
-        first = found.get(hit.limit, replace(hit, requests=0))
-        found[hit.limit] = replace(first, requests=first.requests + hit.requests)
-    return list(found.values())
+        first = by_limit.get(hit.limit, replace(hit, requests=0))
+        by_limit[hit.limit] = replace(first, requests=first.requests + hit.requests)
+    return list(by_limit.values())
 
 
-def hits_of(raw: RawTrial) -> list[LimitHit]:
+def trial_limit_hits(raw: RawTrial) -> list[LimitHit]:
     """Return the limits that a trial's load hit, over all load generators."""
-    return merged_hits(LimitHit(**line) for line in raw.observations if "limit" in line)
+    return merge_limit_hits(
+        LimitHit(**line) for line in raw.observations if "limit" in line
+    )

@@ -15,13 +15,19 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from chandlery.bench.analysis.terms import Terms, printable, terms_of
-from chandlery.bench.results.samples import Audit, OrderFact, Outcome, Record, Witness
+from chandlery.bench.analysis.terms import Wording, printable, workload_wording
+from chandlery.bench.results.samples import (
+    Audit,
+    Outcome,
+    Record,
+    ReplicaState,
+    StoredOrder,
+)
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.shop import SHOP
 
-WRONG = ("lost", "duplicated", "unexpected", "altered")
-OPEN = ("recovered", "unknown")
+ANOMALY_KINDS = ("lost", "duplicated", "unexpected", "altered")
+UNCERTAIN_KINDS = ("recovered", "unknown")
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +51,10 @@ class OrderVerdict:
         return {
             "acknowledged": self.acknowledged,
             "there": self.there,
-            **{name: len(getattr(self, name)) for name in (*WRONG, *OPEN)},
+            **{
+                name: len(getattr(self, name))
+                for name in (*ANOMALY_KINDS, *UNCERTAIN_KINDS)
+            },
         }
 
     @property
@@ -56,40 +65,45 @@ class OrderVerdict:
 
 def check_orders(
     records: Sequence[Record],
-    orders: Sequence[OrderFact],
+    orders: Sequence[StoredOrder],
     workload: WorkloadProfile = SHOP,
 ) -> OrderVerdict:
     """Compare the acknowledgements with the writes that the target holds."""
-    asked = {r.reference: r for r in records if r.operation in workload.audited}
-    there: dict[str, list[OrderFact]] = defaultdict(list)
+    requested = {r.reference: r for r in records if r.operation in workload.audited}
+    stored: dict[str, list[StoredOrder]] = defaultdict(list)
     for order in orders:
-        there[order.reference].append(order)
+        stored[order.reference].append(order)
     by_outcome: dict[str, set[str]] = {outcome.value: set() for outcome in Outcome}
-    for reference, record in asked.items():
+    for reference, record in requested.items():
         by_outcome[record.outcome].add(reference)
     acknowledged, unknown = by_outcome["ok"], by_outcome["unknown"]
-    present = set(there)
+    present = set(stored)
     return OrderVerdict(
         acknowledged=len(acknowledged),
         there=len(orders),
-        lost=_sorted(acknowledged - present),
-        duplicated=_sorted({ref for ref, held in there.items() if len(held) > 1}),
-        unexpected=_sorted(present - acknowledged - unknown),
-        altered=_sorted(
+        lost=_sorted_references(acknowledged - present),
+        duplicated=_sorted_references(
+            {ref for ref, held in stored.items() if len(held) > 1}
+        ),
+        unexpected=_sorted_references(present - acknowledged - unknown),
+        altered=_sorted_references(
             {
                 reference
                 for reference in (
                     acknowledged & present if workload.compares_values else ()
                 )
-                if any(_differs(asked[reference], fact) for fact in there[reference])
+                if any(
+                    _is_altered(requested[reference], fact)
+                    for fact in stored[reference]
+                )
             }
         ),
-        recovered=_sorted(unknown & present),
-        unknown=_sorted(unknown - present),
+        recovered=_sorted_references(unknown & present),
+        unknown=_sorted_references(unknown - present),
     )
 
 
-def _differs(record: Record, fact: OrderFact) -> bool:
+def _is_altered(record: Record, fact: StoredOrder) -> bool:
     return (
         (record.amount is not None and record.amount != fact.amount)
         or record.quantity != fact.quantity
@@ -97,12 +111,12 @@ def _differs(record: Record, fact: OrderFact) -> bool:
     )
 
 
-def _sorted(references: set[str]) -> tuple[str, ...]:
+def _sorted_references(references: set[str]) -> tuple[str, ...]:
     return tuple(sorted(references))
 
 
 @dataclass(frozen=True, slots=True)
-class Check:
+class CheckResult:
     """The result of one correctness check. `passed` is None if the check could not be
     made. `detail` gives the numbers behind the result.
     """
@@ -114,78 +128,90 @@ class Check:
 
 def run_checks(
     records: Sequence[Record], audit: Audit, workload: WorkloadProfile = SHOP
-) -> tuple[OrderVerdict, list[Check]]:
+) -> tuple[OrderVerdict, list[CheckResult]]:
     """Check the target's stored writes and replicas, and the shop's money and stock.
     Return the classification of the writes, and the result of each check.
     """
-    verdict, terms = check_orders(records, audit.orders, workload), terms_of(workload)
+    verdict, terms = (
+        check_orders(records, audit.orders, workload),
+        workload_wording(workload),
+    )
     lost = f"no acknowledged {terms.one} lost"
     checks = [
-        _presence(lost, verdict.lost, verdict.acknowledged),
-        _presence(f"no {terms.one} twice", verdict.duplicated, verdict.there),
+        _anomaly_check(lost, verdict.lost, verdict.acknowledged),
+        _anomaly_check(f"no {terms.one} twice", verdict.duplicated, verdict.there),
     ]
     if not workload.compares_values:
         name = f"no unexpected {terms.one}"
-        checks.append(_presence(name, verdict.unexpected, verdict.there))
-        return verdict, checks + ([_agreement(audit, terms)] if audit.witnesses else [])
+        checks.append(_anomaly_check(name, verdict.unexpected, verdict.there))
+        return verdict, checks + (
+            [_check_replica_agreement(audit, terms)] if audit.witnesses else []
+        )
     return verdict, [
         *checks,
-        _presence("no order that nobody placed", verdict.unexpected, verdict.there),
-        _presence("no order altered", verdict.altered, verdict.acknowledged),
-        _money(audit),
-        _stock(audit),
-        _agreement(audit, terms),
+        _anomaly_check(
+            "no order that nobody placed", verdict.unexpected, verdict.there
+        ),
+        _anomaly_check("no order altered", verdict.altered, verdict.acknowledged),
+        _check_money(audit),
+        _check_stock(audit),
+        _check_replica_agreement(audit, terms),
     ]
 
 
-def _presence(name: str, wrong: Sequence[str], of: int) -> Check:
+def _anomaly_check(name: str, wrong: Sequence[str], of: int) -> CheckResult:
     detail = f"{len(wrong)} of {of}"
     if wrong:
         detail += ": " + ", ".join(printable(key[:16]) for key in wrong[:5])
-    return Check(name, not wrong, detail)
+    return CheckResult(name, not wrong, detail)
 
 
-def _money(audit: Audit) -> Check:
+def _check_money(audit: Audit) -> CheckResult:
     """Check that the paid orders add up to the money that the target holds."""
     name = "money conserved"
     if audit.held is None:
-        return Check(name, None, "the target does not tell what it holds")
+        return CheckResult(name, None, "the target does not tell what it holds")
     owed = sum(
         o.amount for o in audit.orders if o.status not in ("placed", "cancelled")
     )
-    return Check(name, owed == audit.held, f"orders {owed}, held {audit.held}")
+    return CheckResult(name, owed == audit.held, f"orders {owed}, held {audit.held}")
 
 
-def _stock(audit: Audit) -> Check:
+def _check_stock(audit: Audit) -> CheckResult:
     name = "stock matches orders"
     if audit.stock_taken is None or audit.stock_lowest is None:
-        return Check(name, None, "the target does not tell its stock")
+        return CheckResult(name, None, "the target does not tell its stock")
     sold = sum(order.quantity for order in audit.orders if order.status != "cancelled")
     passed = sold == audit.stock_taken and audit.stock_lowest >= 0
-    return Check(
+    return CheckResult(
         name,
         passed,
         f"sold {sold}, taken {audit.stock_taken}, lowest stock {audit.stock_lowest}",
     )
 
 
-def _agreement(audit: Audit, terms: Terms) -> Check:
+def _check_replica_agreement(audit: Audit, terms: Wording) -> CheckResult:
     """Check that all nodes or replicas report the same state."""
     name = "all copies agree"
     all_report = all(witness.orders >= 0 for witness in audit.witnesses)
     if all_report and len(audit.witnesses) < 2:
-        return Check(name, None, "there is only one copy to ask")
-    who: dict[Witness, list[str]] = {}
-    for witness in audit.witnesses:
-        who.setdefault(replace(witness, component=""), []).append(witness.component)
-    told = [
-        f"{', '.join(names)}: {_state_of(one, terms)}" for one, names in who.items()
+        return CheckResult(name, None, "there is only one copy to ask")
+    names_by_state: dict[ReplicaState, list[str]] = {}
+    for replica in audit.witnesses:
+        names_by_state.setdefault(replace(replica, component=""), []).append(
+            replica.component
+        )
+    descriptions = [
+        f"{', '.join(names)}: {_describe_replica_state(one, terms)}"
+        for one, names in names_by_state.items()
     ]
-    return Check(name, all_report and len(who) == 1, "; ".join(told))
+    return CheckResult(
+        name, all_report and len(names_by_state) == 1, "; ".join(descriptions)
+    )
 
 
-def _state_of(witness: Witness, terms: Terms) -> str:
+def _describe_replica_state(replica: ReplicaState, terms: Wording) -> str:
     """Describe a component's reported state, or why it reported none."""
-    if witness.orders < 0:
-        return witness.position
-    return f"{witness.orders} {terms.many} at {witness.position} {witness.digest[:10]}"
+    if replica.orders < 0:
+        return replica.position
+    return f"{replica.orders} {terms.many} at {replica.position} {replica.digest[:10]}"

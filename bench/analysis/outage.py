@@ -1,7 +1,8 @@
 """Measures the outage after a fault. Reports, `spof`, the lab and the live pages all
 take their figures from `measure_outage`.
 
-    outage = measure_outage([Wait(9.0, 9.1, True), ...], fault_s=10.0, limit_s=1.0)
+    waits = [RequestWait(9.0, 9.1, True), ...]
+    outage = measure_outage(waits, fault_s=10.0, limit_s=1.0)
     outage.outside_slo_s, outage.last_affected_s, outage.longest_stall_s
 
 A wait is affected if it fails or takes longer than the latency limit. Times are in
@@ -19,7 +20,7 @@ from chandlery.bench.results.samples import NS_PER_S, Record
 from chandlery.bench.workload.shop import SHOP
 
 (ORDER,) = SHOP.counted
-RECOVERED_S = 5.0
+RECOVERY_GAP_S = 5.0
 """An outage continues through a gap between two affected waits if the gap is shorter
 than this and nothing succeeds in it. A shop that refuses every order immediately would
 otherwise have no outage.
@@ -27,7 +28,7 @@ otherwise have no outage.
 Period = tuple[float, float]
 
 
-class Wait(NamedTuple):
+class RequestWait(NamedTuple):
     """The time from the scheduled start of a request until its outcome was known."""
 
     start_s: float
@@ -57,14 +58,17 @@ class OutageFigures:
 
 
 def measure_outage(
-    waits: Iterable[Wait], fault_s: float, limit_s: float, until_s: float = math.inf
+    waits: Iterable[RequestWait],
+    fault_s: float,
+    limit_s: float,
+    until_s: float = math.inf,
 ) -> OutageFigures:
     """Return the outage that followed a fault at `fault_s`.
 
     `limit_s` is the SLO's latency limit. A wait that ends after `until_s` counts as
     pending at that time, so it is affected only if it has already exceeded the limit.
     """
-    observed: list[tuple[Wait, bool]] = []
+    observed: list[tuple[RequestWait, bool]] = []
     is_pending = False
     for start_s, end_s, succeeded in sorted(waits, key=lambda wait: wait.end_s):
         if end_s < fault_s or start_s >= until_s:
@@ -72,10 +76,10 @@ def measure_outage(
         is_pending = end_s > until_s
         end_s = min(end_s, until_s)
         is_affected = end_s - start_s > limit_s or not (succeeded or is_pending)
-        wait = Wait(max(start_s, fault_s), end_s, succeeded and not is_pending)
+        wait = RequestWait(max(start_s, fault_s), end_s, succeeded and not is_pending)
         observed.append((wait, is_affected))
-    periods = _periods(observed)
-    stalls_s = _stalls_s(observed)
+    periods = _merge_into_periods(observed)
+    stalls_s = _stall_durations_s(observed)
     return OutageFigures(
         periods,
         last_affected_s=periods[-1][1] - fault_s if periods else 0.0,
@@ -84,7 +88,9 @@ def measure_outage(
     )
 
 
-def _periods(observed: Sequence[tuple[Wait, bool]]) -> tuple[Period, ...]:
+def _merge_into_periods(
+    observed: Sequence[tuple[RequestWait, bool]],
+) -> tuple[Period, ...]:
     """Merge the affected waits into periods. `observed` is sorted by end time."""
     served_s = [w.end_s for w, affected in observed if w.succeeded and not affected]
     periods: list[Period] = []
@@ -94,45 +100,45 @@ def _periods(observed: Sequence[tuple[Wait, bool]]) -> tuple[Period, ...]:
             is_unserved = bisect_right(served_s, start_s) <= bisect_right(
                 served_s, to_s
             )
-            if start_s - to_s < RECOVERED_S and is_unserved:
+            if start_s - to_s < RECOVERY_GAP_S and is_unserved:
                 periods[-1] = from_s, max(to_s, end_s)
                 continue
         periods.append((start_s, end_s))
     return tuple(periods)
 
 
-def _stalls_s(observed: Sequence[tuple[Wait, bool]]) -> list[float]:
+def _stall_durations_s(observed: Sequence[tuple[RequestWait, bool]]) -> list[float]:
     """Return for each wait how long nothing had succeeded when it ended. Time in which
     nobody waited is no stall. `observed` is sorted by end time.
     """
     # For each wait, the earliest start among it and the waits that end later.
     earliest_s = [*accumulate((w.start_s for w, _ in reversed(observed)), min)][::-1]
     stalls_s = []
-    previous, began_s = Wait(-math.inf, -math.inf, True), -math.inf
+    previous, began_s = RequestWait(-math.inf, -math.inf, True), -math.inf
     for (wait, is_affected), first_s in zip(observed, earliest_s, strict=True):
         idle_s = first_s - previous.end_s
         if previous.succeeded:
             began_s = max(first_s, previous.end_s)
-        elif idle_s > 0 and not (is_affected and idle_s < RECOVERED_S):
+        elif idle_s > 0 and not (is_affected and idle_s < RECOVERY_GAP_S):
             began_s = first_s
         stalls_s.append(wait.end_s - began_s)
         previous = wait
     return stalls_s
 
 
-def wait_of(record: Record) -> Wait:
+def operation_wait(record: Record) -> RequestWait:
     """Return the wait of one operation, including its retries."""
     start_s, end_s = record.intended_ns / NS_PER_S, record.final_ns / NS_PER_S
-    return Wait(start_s, end_s, record.outcome == "ok")
+    return RequestWait(start_s, end_s, record.outcome == "ok")
 
 
 def buyer_wait(
-    wait: Wait,
+    wait: RequestWait,
     operation: str,
     steps_left: Sequence[str],
     limit_s: float,
     measured: Sequence[str] = SHOP.counted,
-) -> Wait | None:
+) -> RequestWait | None:
     """Return the wait that an operation adds to the outage of buyers, if any.
 
     Every operation in `measured` counts. An earlier step of the same session counts if

@@ -32,24 +32,24 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import mean
 
-from chandlery.bench.analysis.run import RunResult, TargetResult, capacity_of
+from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
 from chandlery.bench.analysis.sweep import ProbeResult, ServerLoad
-from chandlery.bench.results.folder import SHELF_CPU_MS
-from chandlery.bench.workload.scenario import HOLIDAY, Scenario, loads_of
+from chandlery.bench.results.folder import READ_CPU_MS_KEY
+from chandlery.bench.workload.scenario import HOLIDAY_CURVE, Scenario, load_levels
 
 DAILY_VISITS = (100_000, 1_000_000, 10_000_000)
-PEAK_SESSIONS_PER_VISIT = max(HOLIDAY) / mean(HOLIDAY) / 86_400
+PEAK_SESSIONS_PER_VISIT = max(HOLIDAY_CURVE) / mean(HOLIDAY_CURVE) / 86_400
 """The sessions per second at the holiday curve's peak, for each visit per day."""
 VALIDATOR, FOLLOWER = "validator", "follower"
-SHARING_ROLES = ("web", "balancer", "edge", "dns")
+LOAD_SHARING_ROLES = ("web", "balancer", "edge", "dns")
 """The roles whose servers divide all of their work among themselves."""
-ADDED_ROLES = ("web", FOLLOWER)
+SCALABLE_ROLES = ("web", FOLLOWER)
 """The roles of which a growing shop adds more servers."""
 SERVERS_MAX = 1000
 NUMBER_IN_NAME = re.compile(r"-(?:[a-z]+-)?\d+s?\b")
 """A count, size or timeout in a target's name, such as "-4" or "-web-2"."""
 
-Counts = Mapping[str, int]
+ServerCounts = Mapping[str, int]
 """The number of servers of each role."""
 
 
@@ -67,7 +67,7 @@ class RoleDemand:
 
 
 @dataclass(frozen=True, slots=True)
-class Limit:
+class ThroughputLimit:
     """A projected throughput, and the role that is saturated at it."""
 
     orders_per_s: float
@@ -75,7 +75,7 @@ class Limit:
 
 
 @dataclass(frozen=True, slots=True)
-class Model:
+class CapacityModel:
     """The CPU demand of one measured target.
 
     `cores` is the size of its servers. `events_per_s` and `usable_share`, the fraction
@@ -83,7 +83,7 @@ class Model:
     """
 
     target: str
-    counts: Counts
+    counts: ServerCounts
     cores: float
     demands: Mapping[str, RoleDemand]
     events_per_s: float
@@ -96,16 +96,16 @@ class Model:
         """
         return NUMBER_IN_NAME.sub("", self.target)
 
-    def limit(self, counts: Counts, cores: float) -> Limit:
+    def project_throughput(self, counts: ServerCounts, cores: float) -> ThroughputLimit:
         """Project the throughput of servers with these counts and this many cores."""
-        limits = [Limit(math.inf, "")]
+        limits = [ThroughputLimit(math.inf, "")]
         for role, demand in self._demands_for(counts).items():
             free = self.usable_share * cores - demand.fixed_s * self.events_per_s
             if (per_order_s := demand.own_s + demand.shared_s / counts[role]) > 0:
-                limits.append(Limit(max(0.0, free) / per_order_s, role))
+                limits.append(ThroughputLimit(max(0.0, free) / per_order_s, role))
         return min(limits, key=lambda limit: limit.orders_per_s)
 
-    def _demands_for(self, counts: Counts) -> dict[str, RoleDemand]:
+    def _demands_for(self, counts: ServerCounts) -> dict[str, RoleDemand]:
         demands = dict(self.demands)
         if (validator := demands.get(VALIDATOR)) is None:
             return demands
@@ -118,22 +118,22 @@ class Model:
             demands[VALIDATOR] = replace(demands[VALIDATOR], shared_s=0.0)
         return demands
 
-    def can_project(self, other: "Model") -> bool:
+    def can_project(self, other: "CapacityModel") -> bool:
         """Return whether `other` has this architecture, but other counts or sizes."""
         is_same_setup = (other.counts, other.cores) == (self.counts, self.cores)
         if is_same_setup or other.software != self.software:
             return False
         if VALIDATOR in self.counts:
             return other.counts.keys() >= self.counts.keys()
-        return self.scaled(1) == other.scaled(1)
+        return self.scaled_counts(1) == other.scaled_counts(1)
 
-    def scaled(self, count: int) -> Counts:
+    def scaled_counts(self, count: int) -> ServerCounts:
         """Return this target's counts, with `count` web servers or followers."""
-        return {r: count if r in ADDED_ROLES else n for r, n in self.counts.items()}
+        return {r: count if r in SCALABLE_ROLES else n for r, n in self.counts.items()}
 
 
 @dataclass(frozen=True, slots=True)
-class _Sample:
+class _CpuSample:
     """The CPU use of a target's servers at one steady load."""
 
     orders_per_s: float
@@ -148,11 +148,11 @@ class _Sample:
         return max(cores) if role == "database" else mean(cores)
 
 
-def fit_model(result: RunResult, target: TargetResult) -> Model | None:
+def fit_model(result: RunResult, target: TargetResult) -> CapacityModel | None:
     """Fit a target's model. Return None unless its servers had an allowance, its
     sweep found both ends of the range, and the bottleneck's CPU use grew with the load.
     """
-    capacity = capacity_of(result, target)
+    capacity = target_capacity(result, target)
     bottleneck = capacity.bottleneck if capacity else None
     if capacity is None or bottleneck is None or not bottleneck.allowance:
         return None
@@ -174,7 +174,7 @@ def fit_model(result: RunResult, target: TargetResult) -> Model | None:
             max(0.0, one.cores_of(role) - fixed_s * one.events_per_s) / one.orders_per_s
             for one in at_limit
         )
-        shared_s = total_s if role in SHARING_ROLES else 0.0
+        shared_s = total_s if role in LOAD_SHARING_ROLES else 0.0
         if role == reader:
             shared_s = min(total_s, read_s)
         demands[role] = RoleDemand(fixed_s, (total_s - shared_s) / count, shared_s)
@@ -182,25 +182,25 @@ def fit_model(result: RunResult, target: TargetResult) -> Model | None:
         return None
     events_per_s = mean(one.events_per_s for one in at_limit)
     usable = min(1.0, bottleneck.cores / bottleneck.allowance)
-    return Model(
+    return CapacityModel(
         target.name, dict(counts), bottleneck.allowance, demands, events_per_s, usable
     )
 
 
-def _probe_sample(probe: ProbeResult, is_chain: bool) -> _Sample:
+def _probe_sample(probe: ProbeResult, is_chain: bool) -> _CpuSample:
     events_per_s = probe.blocks_per_s if is_chain else 1.0
-    return _Sample(probe.orders_per_s, events_per_s, probe.servers)
+    return _CpuSample(probe.orders_per_s, events_per_s, probe.servers)
 
 
 def _trial_samples(
     scenario: Scenario, target: TargetResult, is_chain: bool
-) -> Iterator[_Sample]:
+) -> Iterator[_CpuSample]:
     """Yield a sample from the first trial of each load that has the sweep's mix."""
-    for load in (load for load in loads_of(scenario) if not load.steps):
-        for cost in (trial.cost for trial in target.at(load.name)[:1]):
+    for load in (load for load in load_levels(scenario) if not load.steps):
+        for cost in (trial.cost for trial in target.valid_trials_at(load.name)[:1]):
             if cost is not None:
                 seconds = cost.seconds
-                yield _Sample(
+                yield _CpuSample(
                     cost.orders / seconds,
                     cost.blocks / seconds if is_chain else 1.0,
                     [
@@ -210,7 +210,7 @@ def _trial_samples(
                 )
 
 
-def _fixed_cost_s(samples: Sequence[_Sample], role: str) -> float:
+def _fixed_cost_s(samples: Sequence[_CpuSample], role: str) -> float:
     """Return a role's CPU seconds per event, by least squares. Return 0 if the samples
     cannot separate this cost from the demand per order.
     """
@@ -226,7 +226,7 @@ def _fixed_cost_s(samples: Sequence[_Sample], role: str) -> float:
 
 def _read_demand_s(scenario: Scenario, target: TargetResult) -> float:
     """Return the CPU seconds of the catalogue reads that accompany one order."""
-    measured = (t.record.provisioning.get(SHELF_CPU_MS) for t in target.trials)
+    measured = (t.record.provisioning.get(READ_CPU_MS_KEY) for t in target.trials)
     read_ms: float = next(filter(None, measured), 0.0)
     reads, orders = (
         sum(k.weight * k.steps.count(name) for k in scenario.sessions for name in names)
@@ -235,7 +235,7 @@ def _read_demand_s(scenario: Scenario, target: TargetResult) -> float:
     return read_ms / 1000 * reads / orders
 
 
-def models_of(result: RunResult) -> list[Model]:
+def fit_models(result: RunResult) -> list[CapacityModel]:
     """Return the model of each target that has one, in the run's order. Only the shop
     has models, because they need its holiday curve and the CPU time of its reads.
     """
@@ -246,7 +246,7 @@ def models_of(result: RunResult) -> list[Model]:
 
 
 @dataclass(frozen=True, slots=True)
-class Validation:
+class ProjectionCheck:
     """A projection of a target from the model of another, and the target's measured
     throughput, which is the middle of its range.
     """
@@ -262,16 +262,18 @@ class Validation:
         return self.projected_orders_per_s / self.measured_orders_per_s - 1
 
 
-def validations_of(result: RunResult) -> Iterator[Validation]:
+def check_projections(result: RunResult) -> Iterator[ProjectionCheck]:
     """Project each target from the first earlier target of the same architecture."""
-    models, targets = models_of(result), {t.name: t for t in result.targets}
+    models, targets = fit_models(result), {t.name: t for t in result.targets}
     for number, model in enumerate(models):
         source = next((one for one in models[:number] if one.can_project(model)), None)
-        measured = capacity_of(result, targets[model.target])
+        measured = target_capacity(result, targets[model.target])
         if source is not None and measured is not None and measured.refused_per_s:
-            projected = source.limit(model.counts, model.cores).orders_per_s
+            projected = source.project_throughput(
+                model.counts, model.cores
+            ).orders_per_s
             middle = (measured.orders_per_s + measured.refused_per_s) / 2
-            yield Validation(model.target, source.target, projected, middle)
+            yield ProjectionCheck(model.target, source.target, projected, middle)
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,33 +292,44 @@ class Projection:
     bottleneck: str
 
 
-def projections_of(result: RunResult, cores: float) -> Iterator[Projection]:
+def project_architectures(result: RunResult, cores: float) -> Iterator[Projection]:
     """Project each architecture of a run from its largest measured target. No setup has
     fewer servers than the smallest measured one.
     """
-    groups: dict[tuple[str, frozenset[tuple[str, int]]], list[Model]] = {}
-    for model in models_of(result):
-        architecture = model.software, frozenset(model.scaled(1).items())
+    groups: dict[tuple[str, frozenset[tuple[str, int]]], list[CapacityModel]] = {}
+    for model in fit_models(result):
+        architecture = model.software, frozenset(model.scaled_counts(1).items())
         groups.setdefault(architecture, []).append(model)
     peak_orders = PEAK_SESSIONS_PER_VISIT * result.scenario.orders_per_session
     for models in groups.values():
         model = max(models, key=lambda one: one.cores * sum(one.counts.values()))
-        added = [n for one in models for r, n in one.counts.items() if r in ADDED_ROLES]
+        added = [
+            n for one in models for r, n in one.counts.items() if r in SCALABLE_ROLES
+        ]
         # Several web servers need a load balancer.
         can_grow = "balancer" in model.counts or FOLLOWER in model.counts
         first = min(added, default=1)
-        setups = [*map(model.scaled, range(first, SERVERS_MAX if can_grow else 2))]
+        setups = [
+            *map(model.scaled_counts, range(first, SERVERS_MAX if can_grow else 2))
+        ]
         servers = {
-            visits: _servers_for(model, setups, cores, visits * peak_orders)
+            visits: _servers_needed(model, setups, cores, visits * peak_orders)
             for visits in DAILY_VISITS
         }
-        limit = model.limit(setups[-1], cores)
+        limit = model.project_throughput(setups[-1], cores)
         visits_max = limit.orders_per_s / peak_orders
         yield Projection(model.target, cores, servers, visits_max, limit.role)
 
 
-def _servers_for(
-    model: Model, setups: Sequence[Counts], cores: float, orders_per_s: float
+def _servers_needed(
+    model: CapacityModel,
+    setups: Sequence[ServerCounts],
+    cores: float,
+    orders_per_s: float,
 ) -> int | None:
-    enough = (s for s in setups if model.limit(s, cores).orders_per_s >= orders_per_s)
+    enough = (
+        s
+        for s in setups
+        if model.project_throughput(s, cores).orders_per_s >= orders_per_s
+    )
     return next((sum(counts.values()) for counts in enough), None)

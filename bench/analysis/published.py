@@ -13,31 +13,31 @@ from typing import Any
 
 import orjson
 
-from chandlery.bench.analysis.objective import Judgement, Served
-from chandlery.bench.analysis.resources import ComponentCost, Cost
+from chandlery.bench.analysis.objective import ServiceTotals, SloVerdict
+from chandlery.bench.analysis.resources import BaselineCost, ComponentCost
 from chandlery.bench.analysis.run import (
     RunResult,
     TargetResult,
     analyse_run,
-    read_request,
+    read_manifest_and_scenario,
 )
 from chandlery.bench.analysis.statistics import (
     QUANTILES,
     LatencyHistogram,
-    summarize,
+    summarize_latency,
 )
 from chandlery.bench.analysis.sweep import (
     ProbeResult,
-    knee_of,
-    settled_rates,
+    decided_rates,
+    max_sustained_rate,
 )
 from chandlery.bench.analysis.trial import OperationResult, TrialResult
-from chandlery.bench.analysis.validity import Busy, Gate
+from chandlery.bench.analysis.validity import MachineLoad, ValidityCheck
 from chandlery.bench.results.folder import (
     RunFolder,
-    plain,
+    from_json_data,
     read_json,
-    restored,
+    to_json_data,
 )
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.scenario import (
@@ -45,9 +45,9 @@ from chandlery.bench.workload.scenario import (
 )
 from chandlery.bench.workload.shop import SHOP
 
-RESULTS = "results.json"
-FIGURES = "figures.json"
-FACTS = (
+RESULTS_FILE = "results.json"
+FIGURES_FILE = "figures.json"
+PUBLISHED_FACT_KEYS = (
     "reads",
     "links",
     "provisioning",
@@ -59,7 +59,7 @@ FACTS = (
     "timeouts",
 )
 """The keys of a trial's `facts` metadata that are kept when a run is published."""
-OPAQUE = ("workload", "operations", "facts")
+OPAQUE_KEYS = ("workload", "operations", "facts")
 """The keys of a trial whose values are not searched for time series."""
 
 
@@ -81,31 +81,39 @@ def save_results(result: RunResult, folder: Path) -> None:
         )
         for target in result.targets
     ]
-    data = {"schema": 1, "targets": _without_curves(plain(targets))}
-    (folder / RESULTS).write_bytes(orjson.dumps(data) + b"\n")
+    data = {"schema": 1, "targets": _without_time_series(to_json_data(targets))}
+    (folder / RESULTS_FILE).write_bytes(orjson.dumps(data) + b"\n")
 
 
-def _without_curves(data: Any) -> Any:
+def _without_time_series(data: Any) -> Any:
     """Remove the time series, and the workload, which the manifest describes."""
     if isinstance(data, list):
-        return [_without_curves(item) for item in data]
+        return [_without_time_series(item) for item in data]
     if not isinstance(data, dict):
         return data
-    slim = {name: _without_curves(v) for name, v in data.items() if name not in OPAQUE}
+    slim = {
+        name: _without_time_series(v)
+        for name, v in data.items()
+        if name not in OPAQUE_KEYS
+    }
     slim.update((name, []) for name in ("curve", "final_s") if name in slim)
     if "windows" in slim:
         slim["windows"] = slim["windows"][-1:]
     if "operations" in data:  # Its keys are the user's names, and may be any of these.
         operations = data["operations"].items()
-        slim["operations"] = {name: _without_curves(one) for name, one in operations}
+        slim["operations"] = {
+            name: _without_time_series(one) for name, one in operations
+        }
     if "facts" in data:
-        slim["facts"] = {n: data["facts"][n] for n in FACTS if n in data["facts"]}
+        slim["facts"] = {
+            n: data["facts"][n] for n in PUBLISHED_FACT_KEYS if n in data["facts"]
+        }
     return slim
 
 
 def is_published(path: Path) -> bool:
     """Return whether a folder holds a run's results without its samples."""
-    return (path / FIGURES).is_file() and not (path / "targets").is_dir()
+    return (path / FIGURES_FILE).is_file() and not (path / "targets").is_dir()
 
 
 def read_run(folder: RunFolder) -> RunResult:
@@ -113,14 +121,16 @@ def read_run(folder: RunFolder) -> RunResult:
     path = folder.path
     if not is_published(path):
         return analyse_run(folder)
-    manifest, scenario = read_request(path)
-    if (path / RESULTS).is_file():
-        targets = restored(list[TargetResult], read_json(path / RESULTS)["targets"])
+    manifest, scenario = read_manifest_and_scenario(path)
+    if (path / RESULTS_FILE).is_file():
+        targets = from_json_data(
+            list[TargetResult], read_json(path / RESULTS_FILE)["targets"]
+        )
         targets = [_with_workload(one, scenario.workload) for one in targets]
-        return RunResult(path, manifest, scenario, [*map(_by_majority, targets)])
+        return RunResult(path, manifest, scenario, [*map(_recompute_max_rate, targets)])
     targets = [
-        _by_majority(_abridged(target, scenario.objective))
-        for target in read_json(path / FIGURES)["targets"]
+        _recompute_max_rate(_target_from_figures(target, scenario.objective))
+        for target in read_json(path / FIGURES_FILE)["targets"]
     ]
     return RunResult(path, manifest, scenario, targets, is_abridged=True)
 
@@ -130,42 +140,47 @@ def _with_workload(target: TargetResult, workload: WorkloadProfile) -> TargetRes
     return replace(target, trials=trials)
 
 
-def _by_majority(target: TargetResult) -> TargetResult:
+def _recompute_max_rate(target: TargetResult) -> TargetResult:
     """Recompute the maximum sustained rate in a target's published results.
 
     A rate counts as sustained only if most of its measurements passed. Results
     published by earlier releases accepted a rate after a single pass.
     """
-    return replace(target, knee_sessions_per_s=knee_of(settled_rates(target.probes)))
+    return replace(
+        target, knee_sessions_per_s=max_sustained_rate(decided_rates(target.probes))
+    )
 
 
-def _abridged(figures: dict[str, Any], objective: Objective) -> TargetResult:
+def _target_from_figures(figures: dict[str, Any], objective: Objective) -> TargetResult:
     """Rebuild a target's results from figures.json. In that file, each metric has a
     list with one value per valid trial, in trial order.
     """
-    seen: dict[str, int] = {}
+    last_index: dict[str, int] = {}
     trials = []
     for facts in figures["trials"]:
         if facts["valid"]:
-            place = seen[facts["load"]] = seen.get(facts["load"], -1) + 1
+            index = last_index[facts["load"]] = last_index.get(facts["load"], -1) + 1
             values = {
-                name: metric["values"][place]
+                name: metric["values"][index]
                 for name, metric in figures["medians"][facts["load"]].items()
-                if place < len(metric["values"])
+                if index < len(metric["values"])
             }
-            trials.append(_trial_of(facts, values, objective))
+            trials.append(_trial_from_figures(facts, values, objective))
     return TargetResult(
         figures["name"],
         None,
         figures["missing"],
         figures["start_s"],
         trials,
-        [_probe_of(number, probe) for number, probe in enumerate(figures["probes"], 1)],
+        [
+            _probe_from_figures(number, probe)
+            for number, probe in enumerate(figures["probes"], 1)
+        ],
         figures["knee_sessions_per_s"],
     )
 
 
-def _trial_of(
+def _trial_from_figures(
     facts: dict[str, Any], values: dict[str, float], objective: Objective
 ) -> TrialResult:
     """Rebuild a trial from its published values, leaving the other fields empty.
@@ -174,11 +189,13 @@ def _trial_of(
     verdict is unknown, because the success rate was not published.
     """
     waits = {q: values.get(f"order_latency_ms_p{q * 100:g}") for q in QUANTILES}
-    looks = {q: values.get(f"browse_latency_ms_p{q * 100:g}") for q in QUANTILES}
+    read_latencies = {
+        q: values.get(f"browse_latency_ms_p{q * 100:g}") for q in QUANTILES
+    }
     waited_ms = waits.get(objective.order_quantile)
     is_late = waited_ms is not None and waited_ms > objective.order_latency_ms
-    none = Served(0, 0, None)
-    why = "too many orders waited too long" if is_late else "only medians were kept"
+    none = ServiceTotals(0, 0, None)
+    reason = "too many orders waited too long" if is_late else "only medians were kept"
     cpu_ms = values.get("cpu_ms_per_order")
     part = ComponentCost("all", "", (cpu_ms or 0.0) / 1000, 0, 0, cpu_ms, None)
     return TrialResult(
@@ -191,13 +208,16 @@ def _trial_of(
         offered_orders_per_s=0.0,
         goodput_orders_per_s=values["goodput_orders_per_s"],
         operations={
-            name: _operation_of(name, latencies)
-            for names, latencies in ((SHOP.counted, waits), ([SHOP.main_read], looks))
+            name: _operation_from_figures(name, latencies)
+            for names, latencies in (
+                (SHOP.counted, waits),
+                ([SHOP.main_read], read_latencies),
+            )
             for name in names
         },
-        journey=_operation_of("journey", {}),
+        journey=_operation_from_figures("journey", {}),
         shopper_success_share=0.0,
-        cost=None if cpu_ms is None else Cost(0.0, 1, (part,)),
+        cost=None if cpu_ms is None else BaselineCost(0.0, 1, (part,)),
         faults=[],
         orders=None,
         checks=[],
@@ -206,28 +226,30 @@ def _trial_of(
         load_s=0.0,
         requests_per_s_max=0.0,
         blocks=None,
-        busy=Busy(None, None, None, ()),
+        busy=MachineLoad(None, None, None, ()),
         facts={},
-        objective=Judgement(False if is_late else None, none, none, (why,)),
+        objective=SloVerdict(False if is_late else None, none, none, (reason,)),
         failures=[],
     )
 
 
-def _operation_of(name: str, waits: dict[float, float | None]) -> OperationResult:
-    empty = summarize(LatencyHistogram())
+def _operation_from_figures(
+    name: str, waits: dict[float, float | None]
+) -> OperationResult:
+    empty = summarize_latency(LatencyHistogram())
     latency = replace(empty, quantiles_ms={**empty.quantiles_ms, **waits})
     return OperationResult(
         name, 0, 0, 0, 0, 0, latency, empty, None, LatencyHistogram()
     )
 
 
-def _probe_of(number: int, probe: dict[str, Any]) -> ProbeResult:
+def _probe_from_figures(number: int, probe: dict[str, Any]) -> ProbeResult:
     """Rebuild one fixed-rate measurement from figures.json.
 
     That file does not say which validity check an invalid measurement failed. Such a
     measurement therefore gets a placeholder for the failed check.
     """
-    failed = [] if probe["valid"] else [Gate("generator", 1.0, 0.0, "")]
+    failed = [] if probe["valid"] else [ValidityCheck("generator", 1.0, 0.0, "")]
     return ProbeResult(
         number=number,
         sessions_per_s=probe["sessions_per_s"],

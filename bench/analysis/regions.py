@@ -14,7 +14,7 @@ from chandlery.bench.workload.schedule import shard_of
 
 
 @dataclass(frozen=True, slots=True)
-class PlaceResult:
+class SiteResult:
     """The results for the customers at one geographic site.
 
     Latencies are from before any fault, and are None with too few samples.
@@ -31,12 +31,12 @@ class PlaceResult:
     served_after: int
 
 
-def places_of(
+def site_results(
     records: Sequence[Record],
     baseline: Sequence[Record],
     scenario: Scenario,
     first_fault_s: float | None,
-) -> list[PlaceResult]:
+) -> list[SiteResult]:
     """Return one result for each site of the scenario."""
     count, look, order = len(scenario.sites), "read", "measured"
     group_of = {scenario.workload.main_read: look}
@@ -50,21 +50,23 @@ def places_of(
         key = shard_of(record.customer, count), group_of.get(record.operation, "other")
         if key in waits and record.outcome != "failed":
             waits[key].record(record.latency_ns)
-    visits: list[dict[int, bool]] = [{} for _ in range(count)]
+    sessions_by_site: list[dict[int, bool]] = [{} for _ in range(count)]
     for record in records if count and first_fault_s is not None else ():
         if record.final_ns >= (first_fault_s or 0.0) * 1e9:
-            seen = visits[shard_of(record.customer, count)]
-            is_served = record.outcome == "ok" and seen.get(record.session, True)
-            seen[record.session] = is_served
+            site_sessions = sessions_by_site[shard_of(record.customer, count)]
+            is_served = record.outcome == "ok" and site_sessions.get(
+                record.session, True
+            )
+            site_sessions[record.session] = is_served
     return [
-        PlaceResult(
+        SiteResult(
             site.name,
             waits[number, order].count,
             waits[number, look].quantile_ms(0.5),
             waits[number, order].quantile_ms(0.5),
             waits[number, order].quantile_ms(0.95),
-            len(visits[number]),
-            sum(visits[number].values()),
+            len(sessions_by_site[number]),
+            sum(sessions_by_site[number].values()),
         )
         for number, site in enumerate(scenario.sites)
     ]

@@ -7,7 +7,7 @@ is attributed to the workload's counted operations, which the fields call orders
 from dataclasses import dataclass
 from typing import Any
 
-from chandlery.bench.analysis.cost import used
+from chandlery.bench.analysis.cost import usage_between
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.shop import SHOP
@@ -29,7 +29,7 @@ class ComponentCost:
 
 
 @dataclass(frozen=True, slots=True)
-class Cost:
+class BaselineCost:
     """All components' resource use during the measured phase before any fault.
     `seconds` is the length of that phase. `is_partial` means that the target also has
     an external database, whose use is unknown. There are then no totals per order.
@@ -62,11 +62,13 @@ class Cost:
         return sum(c.written_bytes for c in self.components) / self.orders
 
 
-def baseline_cost(raw: RawTrial, workload: WorkloadProfile = SHOP) -> Cost | None:
+def baseline_cost(
+    raw: RawTrial, workload: WorkloadProfile = SHOP
+) -> BaselineCost | None:
     """Return the resource use and the number of completed orders in the measured phase
     before any fault. Return None if its first or last resource sample is missing.
     """
-    edges = baseline_edges(raw)
+    edges = baseline_boundary_samples(raw)
     if edges is None:
         return None
     first, last = edges
@@ -90,17 +92,19 @@ def baseline_cost(raw: RawTrial, workload: WorkloadProfile = SHOP) -> Cost | Non
             if orders and usage.sent_bytes is not None
             else None,
         )
-        for name, usage in used(first, last).items()
+        for name, usage in usage_between(first, last).items()
     )
     blocks = sum(
         first["at_ns"] <= line.get("final_ns", -1) < last["at_ns"]
         for line in raw.observations
     )
     seconds = (last["at_ns"] - first["at_ns"]) / 1e9
-    return Cost(seconds, orders, components, blocks=blocks)
+    return BaselineCost(seconds, orders, components, blocks=blocks)
 
 
-def baseline_edges(raw: RawTrial) -> tuple[dict[str, Any], dict[str, Any]] | None:
+def baseline_boundary_samples(
+    raw: RawTrial,
+) -> tuple[dict[str, Any], dict[str, Any]] | None:
     """Return the resource samples taken at the start and end of the measured phase
     before any fault, or None if either is missing.
     """

@@ -1,7 +1,8 @@
 """Computes the results of a whole run from its samples.
 
     result = analyse_run(RunFolder.open(path))  # every target, missing ones too
-    values_of(result.targets[0].at("low"), result.metrics["cpu_ms_per_order"])
+    trials = result.targets[0].valid_trials_at("low")
+    metric_values(trials, result.metrics["cpu_ms_per_order"])
 
 Each trial contributes one value to a metric, because confidence intervals describe the
 variation between trials. The workload is known only by its stored profile, so none of
@@ -17,31 +18,31 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from chandlery.bench.analysis.metrics import Metric, metrics_of
-from chandlery.bench.analysis.observations import LimitHit, merged_hits
+from chandlery.bench.analysis.metrics import Metric, workload_metrics
+from chandlery.bench.analysis.observations import LimitHit, merge_limit_hits
 from chandlery.bench.analysis.sweep import (
     Capacity,
     ProbeResult,
-    capacity_from,
+    capacity_from_probes,
+    decided_rates,
     judge_probe,
-    knee_of,
-    next_rate,
-    settled_rates,
+    max_sustained_rate,
+    next_untried_rate,
 )
 from chandlery.bench.analysis.terms import (
-    Terms,
-    terms_of,
+    Wording,
+    workload_wording,
 )
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
-from chandlery.bench.errors import Exit, reading
-from chandlery.bench.results.allowance import Allowance
+from chandlery.bench.errors import ExitCode, converting_read_errors
+from chandlery.bench.results.allowance import CpuAllowance
 from chandlery.bench.results.descriptor import Descriptor, parse_descriptor
 from chandlery.bench.results.folder import (
-    IDLE_CORES,
-    MANIFEST,
-    PROBE,
-    SHELF_CPU_MS,
-    TRIAL,
+    IDLE_CORES_KEY,
+    MANIFEST_FILE,
+    PROBE_PREFIX,
+    READ_CPU_MS_KEY,
+    TRIAL_PREFIX,
     RunFolder,
     read_json,
     read_typed,
@@ -56,16 +57,16 @@ from chandlery.bench.workload.reading import parse_scenario
 from chandlery.bench.workload.scenario import (
     Scenario,
     faults_for,
-    loads_of,
-    own_scenario,
+    load_levels,
+    stored_trial_scenario,
 )
 from chandlery.common.documents import read_text
 
-CROWDED_SHARE = 0.5
+BUSY_MACHINE_SHARE = 0.5
 """Latencies are compared only while at most this fraction of the machine's CPU is in
 use. On a busier machine, they mostly show how long processes wait for a core.
 """
-EVERYTHING, EXTERNAL_DATABASE = "all components", "the external database"
+ALL_COMPONENTS, EXTERNAL_DATABASE = "all components", "the external database"
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +85,7 @@ class TargetResult:
     is_sweep_aborted: bool = False
 
     @property
-    def shown(self) -> TrialResult:
+    def representative_trial(self) -> TrialResult:
         """The trial to show in reports. This is the first valid trial with a fault, or
         else the first valid trial, or else the last trial.
         """
@@ -92,50 +93,52 @@ class TargetResult:
         hit = [trial for trial in valid if trial.faults]
         return (hit or valid or self.trials[-1:])[0]
 
-    def at(self, load_name: str) -> list[TrialResult]:
+    def valid_trials_at(self, load_name: str) -> list[TrialResult]:
         """Return the valid trials at a load, one per repetition."""
-        found: dict[int, TrialResult] = {}
+        by_repetition: dict[int, TrialResult] = {}
         for trial in self.trials:
             if trial.is_valid and trial.load_name == load_name:
-                found.setdefault(trial.repetition, trial)
-        return list(found.values())
+                by_repetition.setdefault(trial.repetition, trial)
+        return list(by_repetition.values())
 
     @property
-    def with_faults(self) -> list[TrialResult]:
+    def fault_trials(self) -> list[TrialResult]:
         """The trials in which faults were planned."""
         return [trial for trial in self.trials if trial.faults]
 
     @property
-    def unmetered(self) -> str:
+    def unmetered_scope(self) -> str:
         """The part of the target whose CPU time and disk writes were not measured:
-        EVERYTHING, EXTERNAL_DATABASE, or "" if there is none.
+        ALL_COMPONENTS, EXTERNAL_DATABASE, or "" if there is none.
         """
         costs = [trial.cost for trial in self.trials if trial.cost is not None]
         if self.descriptor is not None and self.trials and not costs:
-            return EVERYTHING
+            return ALL_COMPONENTS
         return EXTERNAL_DATABASE if any(cost.is_partial for cost in costs) else ""
 
     @property
     def limits_hit(self) -> list[LimitHit]:
         """The target's limits that the load hit, in all trials and probes."""
         hits = [hit for trial in self.trials for hit in trial.limits_hit]
-        return merged_hits(hits + [hit for p in self.probes for hit in p.limits_hit])
+        return merge_limit_hits(
+            hits + [hit for p in self.probes for hit in p.limits_hit]
+        )
 
     @property
     def has_valid_sweep(self) -> bool:
         """Whether the load sweep ran to its end, and decided at least one rate."""
-        return not self.is_sweep_aborted and bool(settled_rates(self.probes))
+        return not self.is_sweep_aborted and bool(decided_rates(self.probes))
 
     def machine_share(self, load_name: str) -> float | None:
         """Return the fraction of the machine's CPU that all programs used at a load, as
         the median over the trials.
         """
-        shares = [trial.busy.machine_share for trial in self.at(load_name)]
-        known = [share for share in shares if share is not None]
-        return median(known) if known else None
+        shares = [trial.busy.machine_share for trial in self.valid_trials_at(load_name)]
+        known_shares = [share for share in shares if share is not None]
+        return median(known_shares) if known_shares else None
 
     @property
-    def knee_probe(self) -> ProbeResult | None:
+    def max_sustained_probe(self) -> ProbeResult | None:
         """The first successful load sweep measurement at the maximum sustained rate."""
         for probe in self.probes:
             if probe.sustained and probe.sessions_per_s == self.knee_sessions_per_s:
@@ -159,7 +162,7 @@ class RunResult:
     @property
     def record(self) -> Manifest:
         """`manifest`, typed and with the defaults of earlier releases."""
-        return Manifest.of(self.manifest, str(self.folder / MANIFEST))
+        return Manifest.of(self.manifest, str(self.folder / MANIFEST_FILE))
 
     @property
     def workload(self) -> WorkloadProfile:
@@ -167,50 +170,56 @@ class RunResult:
         return self.scenario.workload
 
     @property
-    def terms(self) -> Terms:
+    def wording(self) -> Wording:
         """The words with which reports describe the workload."""
-        return terms_of(self.workload)
+        return workload_wording(self.workload)
 
     @property
     def metrics(self) -> "dict[str, Metric]":
         """All metrics of this run's workload, by name."""
-        return {metric.name: metric for metric in metrics_of(self.workload)}
+        return {metric.name: metric for metric in workload_metrics(self.workload)}
 
     @property
     def compared_metrics(self) -> "list[Metric]":
         """The metrics by which targets and runs are compared."""
-        return [metric for metric in metrics_of(self.workload) if metric.is_compared]
+        return [
+            metric for metric in workload_metrics(self.workload) if metric.is_compared
+        ]
 
     @property
-    def measured(self) -> list[TargetResult]:
+    def measured_targets(self) -> list[TargetResult]:
         """Targets with at least one trial."""
         return [target for target in self.targets if target.trials]
 
     @property
     def load_names(self) -> list[str]:
         """The names of the scenario's load levels, in order."""
-        return [load.name for load in loads_of(self.scenario)]
+        return [load.name for load in load_levels(self.scenario)]
 
     @property
-    def shared_loads(self) -> list[str]:
+    def shared_load_names(self) -> list[str]:
         """The names of the load levels that offer every target the same rate."""
-        return [load.name for load in loads_of(self.scenario) if load.of_knee is None]
+        return [
+            load.name for load in load_levels(self.scenario) if load.of_knee is None
+        ]
 
     @property
-    def allowance(self) -> Allowance:
+    def allowance(self) -> CpuAllowance:
         """The CPU that each server had during the load sweep."""
         return self.record.allowance
 
-    def is_crowded(self, load_name: str) -> bool:
+    def is_machine_busy(self, load_name: str) -> bool:
         """Return whether the machine was too busy at a load to compare latencies."""
-        shares = (target.machine_share(load_name) for target in self.measured)
-        return any(share is not None and share > CROWDED_SHARE for share in shares)
+        shares = (target.machine_share(load_name) for target in self.measured_targets)
+        return any(share is not None and share > BUSY_MACHINE_SHARE for share in shares)
 
     @property
-    def ratios(self) -> int:
+    def comparison_count(self) -> int:
         """The number of pairwise comparisons over all targets, loads and metrics."""
         metrics = len(self.compared_metrics)
-        return comb(len(self.measured), 2) * len(self.shared_loads) * metrics
+        return (
+            comb(len(self.measured_targets), 2) * len(self.shared_load_names) * metrics
+        )
 
     @property
     def is_valid(self) -> bool:
@@ -219,8 +228,8 @@ class RunResult:
         """
         return all(
             target.missing is None
-            and all(target.at(name) for name in self.load_names)
-            and all(target.at(trial.load_name) for trial in target.trials)
+            and all(target.valid_trials_at(name) for name in self.load_names)
+            and all(target.valid_trials_at(trial.load_name) for trial in target.trials)
             and (self.scenario.knee is None or target.has_valid_sweep)
             for target in self.targets
         )
@@ -229,13 +238,13 @@ class RunResult:
     def is_complete(self) -> bool:
         """True if every load has as many valid trials on every target as the scenario
         requires."""
-        wanted = self.scenario.trials.count
+        required = self.scenario.trials.count
         return all(
-            len(target.at(load.name)) >= (load.trials or wanted)
+            len(target.valid_trials_at(load.name)) >= (load.trials or required)
             for target in self.targets
-            for load in loads_of(self.scenario)
+            for load in load_levels(self.scenario)
         ) and all(
-            len(target.at(name)) >= fault.repeats
+            len(target.valid_trials_at(name)) >= fault.repeats
             for target in self.targets
             for name in {trial.load_name for trial in target.trials}
             for fault in faults_for(self.scenario, target.name, name)
@@ -256,16 +265,16 @@ class RunResult:
 
 def analyse_run(folder: RunFolder) -> RunResult:
     """Compute all results of a run from its folder."""
-    manifest, scenario = read_request(folder.path)
-    names = Manifest.of(manifest, str(folder.path / MANIFEST)).targets
+    manifest, scenario = read_manifest_and_scenario(folder.path)
+    names = Manifest.of(manifest, str(folder.path / MANIFEST_FILE)).targets
     targets = [analyse_target(folder, name, scenario) for name in names]
     return RunResult(folder.path, manifest, scenario, targets)
 
 
-def read_request(path: Path) -> tuple[dict[str, Any], Scenario]:
+def read_manifest_and_scenario(path: Path) -> tuple[dict[str, Any], Scenario]:
     """Read a run's manifest and scenario."""
-    manifest = read_json(path / MANIFEST)
-    with reading(Exit.STORAGE):
+    manifest = read_json(path / MANIFEST_FILE)
+    with converting_read_errors(ExitCode.STORAGE):
         text = read_text(path / "scenario.toml")
     return manifest, parse_scenario(text, "scenario.toml")
 
@@ -279,7 +288,7 @@ def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetRe
     stored = record.descriptor
     descriptor = None if stored is None else parse_descriptor(stored, name)
     trials, probes = read_trials(folder, name, scenario)
-    trials += _torn(folder, name, scenario, trials)
+    trials += _interrupted_trials(folder, name, scenario, trials)
     if descriptor is not None and descriptor.has_external_database:
         trials = [*map(_without_totals, trials)]
     return TargetResult(
@@ -289,12 +298,12 @@ def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetRe
         record.start_s,
         trials,
         probes,
-        knee_of(settled_rates(probes)),
+        max_sustained_rate(decided_rates(probes)),
         _is_sweep_aborted(record, scenario, probes),
     )
 
 
-SWEEP_FINISHED = "is_sweep_finished"
+SWEEP_FINISHED_KEY = "is_sweep_finished"
 """The key in target.json that says whether a load sweep that began has also ended."""
 
 
@@ -306,7 +315,7 @@ def _is_sweep_aborted(
     if record.is_sweep_finished is not None:
         return not record.is_sweep_finished
     # Earlier releases recorded only the error that ended a sweep.
-    has_more = next_rate(scenario.knee, settled_rates(probes)) is not None
+    has_more = next_untried_rate(scenario.knee, decided_rates(probes)) is not None
     return bool(record.failures) and has_more
 
 
@@ -315,7 +324,7 @@ def _without_totals(trial: TrialResult) -> TrialResult:
     database. The figures of the single components remain.
     """
     provisioning = dict(trial.record.provisioning)
-    for total in (IDLE_CORES, SHELF_CPU_MS):
+    for total in (IDLE_CORES_KEY, READ_CPU_MS_KEY):
         provisioning.pop(total, None)
     return replace(
         trial,
@@ -330,39 +339,41 @@ def read_trials(
 ) -> tuple[list[TrialResult], list[ProbeResult]]:
     """Return the results of a target's completed trials and load sweep measurements."""
     trials = []
-    for number, trial in folder.finished(name, TRIAL):
+    for number, trial in folder.finished_folders(name, TRIAL_PREFIX):
         raw = read_trial(trial)
-        own = own_scenario(scenario, name, raw.facts)
-        trials.append(analyse_trial(raw, own, number))
+        trial_scenario = stored_trial_scenario(scenario, name, raw.facts)
+        trials.append(analyse_trial(raw, trial_scenario, number))
     probes = [
         judge_probe(read_trial(probe), scenario, number)
-        for number, probe in folder.finished(name, PROBE)
+        for number, probe in folder.finished_folders(name, PROBE_PREFIX)
     ]
     return trials, probes
 
 
-def _torn(
-    folder: RunFolder, name: str, scenario: Scenario, whole: list[TrialResult]
+def _interrupted_trials(
+    folder: RunFolder, name: str, scenario: Scenario, completed: list[TrialResult]
 ) -> list[TrialResult]:
     """Return the results of the last interrupted trial, as a list of at most one item.
 
     An interrupted trial is ignored if it was later repeated to completion.
     """
-    replaced = {(trial.load_name, trial.repetition) for trial in whole}
-    found = []
-    for number, path in folder.torn(name):
+    replaced = {(trial.load_name, trial.repetition) for trial in completed}
+    results = []
+    for number, path in folder.interrupted_trials(name):
         raw = read_trial(path)
-        own = own_scenario(scenario, name, raw.facts)
-        phases = own.phases.until(raw.record.interrupted_s or 0.0)
+        trial_scenario = stored_trial_scenario(scenario, name, raw.facts)
+        phases = trial_scenario.phases.truncated_at(raw.record.interrupted_s or 0.0)
         if phases.baseline_s <= 0:
             continue  # the trial was interrupted during its warm-up
-        part = analyse_trial(raw, dataclasses.replace(own, phases=phases), number)
+        part = analyse_trial(
+            raw, dataclasses.replace(trial_scenario, phases=phases), number
+        )
         if (part.load_name, part.repetition) not in replaced:
-            found.append(part)
-    return found[-1:]
+            results.append(part)
+    return results[-1:]
 
 
-def capacity_of(
+def target_capacity(
     result: RunResult, target: TargetResult, latency_ms: float = math.inf
 ) -> Capacity | None:
     """Return the target's maximum throughput within both the SLO and the latency limit
@@ -370,4 +381,6 @@ def capacity_of(
     """
     if target.is_sweep_aborted:
         return None
-    return capacity_from(target.probes, result.scenario.orders_per_session, latency_ms)
+    return capacity_from_probes(
+        target.probes, result.scenario.orders_per_session, latency_ms
+    )

@@ -24,33 +24,33 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from chandlery.bench.analysis.outage import ORDER, measure_outage, wait_of
+from chandlery.bench.analysis.outage import ORDER, measure_outage, operation_wait
 from chandlery.bench.analysis.statistics import (
-    GOOD_SHARE,
+    RECOVERY_SUCCESS_SHARE,
     SLOWDOWN_MAX,
     rank_quantile_ms,
 )
 from chandlery.bench.results.document import (
     Block,
-    Bullets,
+    BulletList,
     Heading,
+    Paragraph,
     Table,
-    Text,
     as_lines,
-    listed,
-    plural,
-    seconds,
+    format_count,
+    format_seconds,
+    join_with_and,
 )
 from chandlery.bench.results.document import Cell as TableCell
-from chandlery.bench.results.folder import plain, read_typed, write_json
-from chandlery.bench.results.samples import KINDS, Act, Record
+from chandlery.bench.results.folder import read_typed, to_json_data, write_json
+from chandlery.bench.results.samples import BROWSER_ACTION_KINDS, BrowserAction, Record
 
 NOTICEABLE_MS = 250.0
 # Minimum number of failed requests for the verdict "stops"; one failure is not proof.
 FAILED_REQUESTS_MIN = 2
 SLO_MS = 3000.0
 """The latency limit of `steady.toml`, the load of `spof` and the lab."""
-NS = 1_000_000_000
+NS_PER_S = 1_000_000_000
 
 
 class Impact(StrEnum):
@@ -84,7 +84,7 @@ class OperationVerdict:
 
 
 @dataclass(frozen=True, slots=True)
-class Span:
+class TimeSpan:
     """A period of time, in seconds since the start of the load."""
 
     begun_s: float
@@ -94,7 +94,7 @@ class Span:
 def operation_verdict(
     records: Sequence[Record],
     operation: str,
-    span: Span,
+    span: TimeSpan,
     usual_p99_ms: float | None,
     watched_to_s: float = 0.0,
 ) -> OperationVerdict:
@@ -102,30 +102,32 @@ def operation_verdict(
     is measured until `watched_to_s`, or until the end of the fault if that is later.
     """
     requests = sorted(
-        (a.sent_ns / NS, a.ended_ns / NS, a.outcome == "ok")
+        (a.sent_ns / NS_PER_S, a.ended_ns / NS_PER_S, a.outcome == "ok")
         for record in records
         if record.operation == operation
         for a in record.attempts
-        if span.begun_s <= a.sent_ns / NS < span.ended_s
+        if span.begun_s <= a.sent_ns / NS_PER_S < span.ended_s
     )
     # Requests answered only after the end of the fault count as unanswered.
     served = [(s, e) for s, e, ok in requests if ok and e < span.ended_s]
     served.sort(key=lambda request: request[1])
-    latencies = [int((e - s) * NS) for s, e in served]
+    latencies = [int((e - s) * NS_PER_S) for s, e in served]
     p99_ms = rank_quantile_ms(latencies, 0.99)
-    own = (r for r in records if r.operation == operation and not r.is_cut_short)
+    matching = (r for r in records if r.operation == operation and not r.is_interrupted)
     until_s = max(span.ended_s, watched_to_s)
-    outage = measure_outage(map(wait_of, own), span.begun_s, SLO_MS / 1000, until_s)
+    outage = measure_outage(
+        map(operation_wait, matching), span.begun_s, SLO_MS / 1000, until_s
+    )
     # Ignore requests sent in the fault's last `limit_ms` milliseconds. Even a working
     # target might answer those requests only after the fault has ended.
     limit_ms = max(NOTICEABLE_MS, SLOWDOWN_MAX * (usual_p99_ms or 0.0))
-    judged = [
+    outcomes = [
         (s, e < span.ended_s and ok)
         for s, e, ok in requests
         if s < span.ended_s - limit_ms / 1000
     ]
     return OperationVerdict(
-        _word(span, judged, [e for _, e in served], (p99_ms, limit_ms)),
+        _classify_impact(span, outcomes, [e for _, e in served], (p99_ms, limit_ms)),
         len(requests),
         len(served),
         p99_ms,
@@ -135,50 +137,55 @@ def operation_verdict(
     )
 
 
-def _word(
-    span: Span,
-    judged: Sequence[tuple[float, bool]],
+def _classify_impact(
+    span: TimeSpan,
+    outcomes: Sequence[tuple[float, bool]],
     served_s: Sequence[float],
     slowness: tuple[float | None, float],
 ) -> Impact:
-    """Classify a fault's effect on one operation. `judged` holds one pair per request:
-    when it was sent, and whether it succeeded before the fault ended.
+    """Classify a fault's effect on one operation. `outcomes` holds one pair per
+    request: when it was sent, and whether it succeeded before the fault ended.
     """
-    if not judged:
+    if not outcomes:
         return Impact.NOT_ASKED
     if not served_s:
         return Impact.STOPS
     last_third_s = span.ended_s - (span.ended_s - span.begun_s) / 3
-    in_vain = sum(sent_s > served_s[-1] for sent_s, _ in judged)
+    in_vain = sum(sent_s > served_s[-1] for sent_s, _ in outcomes)
     if served_s[-1] < last_third_s and in_vain >= FAILED_REQUESTS_MIN:
         return Impact.STOPS
     p99_ms, limit_ms = slowness
     is_quick = p99_ms is not None and p99_ms <= limit_ms
-    if sum(ok for _, ok in judged) >= GOOD_SHARE * len(judged) and is_quick:
+    if (
+        sum(ok for _, ok in outcomes) >= RECOVERY_SUCCESS_SHARE * len(outcomes)
+        and is_quick
+    ):
         return Impact.WORKS
     return Impact.DEGRADED
 
 
-def well_again_s(records: Sequence[Record], span: Span, watched_to_s: float) -> float:
+def recovery_time_s(
+    records: Sequence[Record], span: TimeSpan, watched_to_s: float
+) -> float:
     """Return how many seconds after the end of the fault requests were still failing.
 
     Requests sent at or after `watched_to_s` are ignored.
     """
     ends = [
-        attempt.ended_ns / NS
+        attempt.ended_ns / NS_PER_S
         for record in records
         for attempt in record.attempts
         if attempt.outcome != "ok"
-        and span.begun_s <= attempt.sent_ns / NS < watched_to_s
+        and span.begun_s <= attempt.sent_ns / NS_PER_S < watched_to_s
     ]
     return max(0.0, max(ends, default=0.0) - span.ended_s)
 
 
-def usual_p99s(
-    records: Sequence[Record], operations: Sequence[str], quiet: Sequence[Span]
+def baseline_p99s_ms(
+    records: Sequence[Record], operations: Sequence[str], quiet: Sequence[TimeSpan]
 ) -> dict[str, float | None]:
     """Return each operation's p99 latency in ms during the periods without faults."""
-    usual: dict[str, float | None] = {}
+    p99s_ms: dict[str, float | None] = {}
     for operation in operations:
         latencies = [
             attempt.ended_ns - attempt.sent_ns
@@ -186,26 +193,26 @@ def usual_p99s(
             if record.operation == operation
             for attempt in record.attempts
             if attempt.outcome == "ok"
-            and any(s.begun_s <= attempt.sent_ns / NS < s.ended_s for s in quiet)
+            and any(s.begun_s <= attempt.sent_ns / NS_PER_S < s.ended_s for s in quiet)
         ]
-        usual[operation] = rank_quantile_ms(latencies, 0.99)
-    return usual
+        p99s_ms[operation] = rank_quantile_ms(latencies, 0.99)
+    return p99s_ms
 
 
-def with_loss(
+def with_data_loss(
     verdicts: Mapping[str, OperationVerdict], lost: Sequence[str]
 ) -> dict[str, OperationVerdict]:
     """Return the verdicts, with that of the shop's order changed to "loses data" if any
     order was lost.
     """
-    found = dict(verdicts)
-    if lost and ORDER in found:
-        found[ORDER] = replace(found[ORDER], word=Impact.LOSES)
-    return found
+    updated = dict(verdicts)
+    if lost and ORDER in updated:
+        updated[ORDER] = replace(updated[ORDER], word=Impact.LOSES)
+    return updated
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class BrowserImpact:
     """What browser users experienced during one fault.
 
     `without_s` is the longest extra delay of each kind of action. `pages_lost` counts
@@ -218,7 +225,9 @@ class Seen:
     orders_lost: int = 0
 
 
-def usual_s(acts: Sequence[Act], quiet: Span) -> dict[str, float]:
+def baseline_action_times_s(
+    acts: Sequence[BrowserAction], quiet: TimeSpan
+) -> dict[str, float]:
     """Return the median duration of each kind of browser action in the fault-free
     period `quiet`, or 0 for a kind that did not occur.
     """
@@ -230,16 +239,19 @@ def usual_s(acts: Sequence[Act], quiet: Span) -> dict[str, float]:
             and act.ended_s is not None
             and quiet.begun_s <= act.began_s < quiet.ended_s
         ]
-        for kind in KINDS
+        for kind in BROWSER_ACTION_KINDS
     }
     return {kind: median(found) if found else 0.0 for kind, found in took.items()}
 
 
-def seen_of(
-    acts: Sequence[Act], span: Span, usual: dict[str, float], until_s: float
-) -> Seen:
+def browser_impact(
+    acts: Sequence[BrowserAction],
+    span: TimeSpan,
+    usual: dict[str, float],
+    until_s: float,
+) -> BrowserImpact:
     """Measure how much longer than usual browser actions took during a fault."""
-    met = [
+    overlapping = [
         act
         for act in acts
         if act.began_s < span.ended_s
@@ -251,20 +263,22 @@ def seen_of(
                 (until_s if act.ended_s is None else act.ended_s)
                 - max(act.began_s, span.begun_s)
                 - usual[kind]
-                for act in met
+                for act in overlapping
                 if act.kind == kind
             ),
             default=0.0,
         )
-        for kind in KINDS
+        for kind in BROWSER_ACTION_KINDS
     }
-    return Seen(
+    return BrowserImpact(
         {kind: max(0.0, seconds) for kind, seconds in without.items()},
-        sum(act.lost_page for act in met),
+        sum(act.lost_page for act in overlapping),
     )
 
 
-def compare_orders(named: set[str], there: set[str], is_open: bool) -> tuple[int, int]:
+def count_duplicated_and_lost(
+    named: set[str], there: set[str], is_open: bool
+) -> tuple[int, int]:
     """Return the numbers of duplicated and lost orders.
 
     `named` holds the orders that the storefront confirmed to the user. `there` holds
@@ -279,7 +293,7 @@ SCHEMA = 1
 
 
 @dataclass(frozen=True, slots=True)
-class Cell:
+class FaultResult:
     """The result of injecting one fault into one component.
 
     `office` is "primary" if the component was the primary database at the time. `asked`
@@ -305,18 +319,18 @@ class Cell:
     lost: tuple[str, ...] = ()
     duplicated: tuple[str, ...] = ()
     # The effect on browser users; measured only with `--shopper browser`.
-    seen: Seen | None = None
+    seen: BrowserImpact | None = None
 
     @property
     def has_wrong_orders(self) -> bool:
         """Whether any order was lost or duplicated, through the API or the browser."""
-        seen = self.seen is not None and (
+        wrong_in_browser = self.seen is not None and (
             self.seen.orders_lost or self.seen.orders_doubled
         )
-        return bool(self.lost or self.duplicated or seen)
+        return bool(self.lost or self.duplicated or wrong_in_browser)
 
     @property
-    def worst(self) -> Impact:
+    def worst_impact(self) -> Impact:
         """The most severe impact on any operation."""
         order = [
             Impact.NOT_ASKED,
@@ -325,18 +339,18 @@ class Cell:
             Impact.STOPS,
             Impact.LOSES,
         ]
-        words = [verdict.word for verdict in self.operations.values()]
-        return max(words, key=order.index, default=Impact.NOT_ASKED)
+        impacts = [verdict.word for verdict in self.operations.values()]
+        return max(impacts, key=order.index, default=Impact.NOT_ASKED)
 
 
 @dataclass(frozen=True, slots=True)
-class Matrix:
+class SpofMatrix:
     """The results for every tested pair of component and fault on one target."""
 
     target: str
     durability: str
     operations: tuple[str, ...]
-    cells: tuple[Cell, ...]
+    cells: tuple[FaultResult, ...]
     missing: str | None = None
     usual_p99_ms: dict[str, float | None] = field(default_factory=dict)
     page_usual_s: dict[str, float] = field(default_factory=dict)
@@ -345,49 +359,54 @@ class Matrix:
     @property
     def single_points(self) -> list[str]:
         """Components for which at least one fault stopped an operation or lost data."""
-        grave = (Impact.STOPS, Impact.LOSES)
-        names = [cell.component for cell in self.cells if cell.worst in grave]
+        severe = (Impact.STOPS, Impact.LOSES)
+        names = [cell.component for cell in self.cells if cell.worst_impact in severe]
         return list(dict.fromkeys(names))
 
 
 @dataclass(frozen=True, slots=True)
 class _SpofFile:
-    targets: list[Matrix]
+    targets: list[SpofMatrix]
 
 
-def save(path: Path, matrices: Sequence[Matrix]) -> None:
+def save_matrices(path: Path, matrices: Sequence[SpofMatrix]) -> None:
     """Write the single-point-of-failure results of all targets to a JSON file."""
-    write_json(path, {"schema": SCHEMA, "targets": [*map(as_json, matrices)]})
+    write_json(path, {"schema": SCHEMA, "targets": [*map(matrix_as_json, matrices)]})
 
 
-def as_json(matrix: Matrix) -> dict[str, Any]:
+def matrix_as_json(matrix: SpofMatrix) -> dict[str, Any]:
     """Return one target's fault results as JSON data, including the list of its single
     points of failure.
     """
-    data: dict[str, Any] = {**plain(matrix), "single_points": matrix.single_points}
+    data: dict[str, Any] = {
+        **to_json_data(matrix),
+        "single_points": matrix.single_points,
+    }
     if not matrix.page_usual_s:
         del data["page_usual_s"]
     for cell, written in zip(matrix.cells, data["cells"], strict=True):
-        written["worst"] = cell.worst.value
+        written["worst"] = cell.worst_impact.value
         if cell.seen is None:
             del written["seen"]
     return data
 
 
-def read(path: Path) -> list[Matrix]:
-    """Read the results that `save` wrote. Raises BenchError if the file is invalid."""
-    found: _SpofFile = read_typed(path, _SpofFile, "is not a matrix")
-    return found.targets
+def load_matrices(path: Path) -> list[SpofMatrix]:
+    """Read the results that `save_matrices` wrote. Raises BenchError if the file is
+    invalid.
+    """
+    spof_file: _SpofFile = read_typed(path, _SpofFile, "is not a matrix")
+    return spof_file.targets
 
 
-TONES = {
+TONE_BY_IMPACT = {
     Impact.WORKS: "good",
     Impact.DEGRADED: "note",
     Impact.STOPS: "bad",
     Impact.LOSES: "bad",
     Impact.NOT_ASKED: "note",
 }
-MEANING = (
+METHOD_NOTE = (
     "One component at a time fails under a light load: its machine is lost (it is "
     "silent), or it is killed (it refuses connections), paused or partitioned. This "
     "lasts until everything works again or for the time given. Works: at least 99 % "
@@ -398,93 +417,108 @@ MEANING = (
     "and asked for in vain. "
     "Loses data: an acknowledged order is not there afterwards."
 )
-ORDERS = ("last affected buyer", "longest stall")
-PAGE = ("no buying", "no looking", "pages lost", "orders twice")
+ORDER_COLUMNS = ("last affected buyer", "longest stall")
+BROWSER_COLUMNS = ("no buying", "no looking", "pages lost", "orders twice")
 """Column headings for the browser results. The first two headings must be in the same
-order as the actions in KINDS.
+order as the actions in BROWSER_ACTION_KINDS.
 """
-RULE = (
+VERDICT_NOTE = (
     "A word holds for a fault of this length: what needs longer than that to recover "
     "reads as stopped."
 )
 
 
-def lines(matrix: Matrix) -> list[str]:
+def format_matrix(matrix: SpofMatrix) -> list[str]:
     """Format one target's fault results as lines for a terminal."""
-    return [matrix.target, *(f"  {line}" for line in as_lines(_blocks(matrix)))]
+    return [matrix.target, *(f"  {line}" for line in as_lines(_matrix_blocks(matrix)))]
 
 
-def blocks_of_run(run_folder: Path) -> list[Block]:
+def spof_report_blocks(run_folder: Path) -> list[Block]:
     """Return the report content on single points of failure, or [] if the run has no
     such results.
     """
     path = run_folder / SPOF_FILE
     if not path.is_file():
         return []
-    blocks: list[Block] = [Text(MEANING, "soft")]
-    for matrix in read(path):
-        blocks += [Heading(matrix.target), *_blocks(matrix)]
-    return [*blocks, Text(RULE, "soft")]
+    blocks: list[Block] = [Paragraph(METHOD_NOTE, "soft")]
+    for matrix in load_matrices(path):
+        blocks += [Heading(matrix.target), *_matrix_blocks(matrix)]
+    return [*blocks, Paragraph(VERDICT_NOTE, "soft")]
 
 
-def _blocks(matrix: Matrix) -> list[Block]:
+def _matrix_blocks(matrix: SpofMatrix) -> list[Block]:
     if matrix.missing is not None and not matrix.cells:
-        return [Text(f"not measured: {matrix.missing}")]
+        return [Paragraph(f"not measured: {matrix.missing}")]
     names = [operation.replace("_", " ") for operation in matrix.operations]
-    page = PAGE if matrix.page_usual_s else ()
-    header = ["component", "fault", "by", "held", *names, "well again", *ORDERS, *page]
+    page = BROWSER_COLUMNS if matrix.page_usual_s else ()
+    header = [
+        "component",
+        "fault",
+        "by",
+        "held",
+        *names,
+        "well again",
+        *ORDER_COLUMNS,
+        *page,
+    ]
     rows = [
         [
-            *(_who(cell), cell.fault, cell.method or "not run"),
-            TableCell(_held(cell), cell.ended_s - cell.begun_s),
-            *[_told(cell, operation) for operation in matrix.operations],
+            *(_component_label(cell), cell.fault, cell.method or "not run"),
+            TableCell(_fault_duration_text(cell), cell.ended_s - cell.begun_s),
+            *[_verdict_cell(cell, operation) for operation in matrix.operations],
             TableCell(
-                _again(cell), 1e9 if cell.well_again_s is None else cell.well_again_s
+                _recovery_text(cell),
+                1e9 if cell.well_again_s is None else cell.well_again_s,
             ),
-            *_of_orders(cell),
-            *_page(cell, len(page)),
+            *_order_cells(cell),
+            *_browser_cells(cell, len(page)),
         ]
         for cell in matrix.cells
     ]
-    return [Table(header, rows), Bullets(_findings(matrix))]
+    return [Table(header, rows), BulletList(_summary_sentences(matrix))]
 
 
-def _of_orders(cell: Cell) -> list[str]:
-    """Return the table cells for the columns in ORDERS."""
+def _order_cells(cell: FaultResult) -> list[str]:
+    """Return the table cells for the columns in ORDER_COLUMNS."""
     verdict = cell.operations.get(ORDER)
     times_s = (verdict.last_affected_s, verdict.longest_stall_s) if verdict else ()
-    return [seconds(round(s, 1)) for s in times_s if s is not None] or ["-", "-"]
+    return [format_seconds(round(s, 1)) for s in times_s if s is not None] or ["-", "-"]
 
 
-def _page(cell: Cell, columns: int) -> list[str]:
+def _browser_cells(cell: FaultResult, columns: int) -> list[str]:
     """Return the table cells for the browser results of one fault."""
     if cell.seen is None:
         return ["-"] * columns
-    seen = cell.seen
+    browser = cell.seen
     return [
-        *(seconds(round(seen.without_s[kind], 1)) for kind in KINDS),
-        str(seen.pages_lost),
-        str(seen.orders_doubled),
+        *(
+            format_seconds(round(browser.without_s[kind], 1))
+            for kind in BROWSER_ACTION_KINDS
+        ),
+        str(browser.pages_lost),
+        str(browser.orders_doubled),
     ]
 
 
-def _who(cell: Cell) -> str:
+def _component_label(cell: FaultResult) -> str:
     return f"{cell.component} ({cell.office})" if cell.office else cell.component
 
 
-def _held(cell: Cell) -> str:
-    return "-" if cell.not_run is not None else seconds(cell.ended_s - cell.begun_s)
+def _fault_duration_text(cell: FaultResult) -> str:
+    return (
+        "-" if cell.not_run is not None else format_seconds(cell.ended_s - cell.begun_s)
+    )
 
 
-def _again(cell: Cell) -> str:
+def _recovery_text(cell: FaultResult) -> str:
     if cell.not_run is not None:
         return "-"
     if cell.well_again_s is None:
         return "not while watched"
-    return seconds(round(cell.well_again_s, 1))
+    return format_seconds(round(cell.well_again_s, 1))
 
 
-def _told(cell: Cell, operation: str) -> TableCell | str:
+def _verdict_cell(cell: FaultResult, operation: str) -> TableCell | str:
     verdict = cell.operations.get(operation)
     if verdict is None:
         return "-"
@@ -496,60 +530,62 @@ def _told(cell: Cell, operation: str) -> TableCell | str:
         outage = (
             f" ({total_s:.1f} s)" if total_s >= 0.1 else f" (stall {stall_s:.1f} s)"
         )
-    return TableCell(f"{verdict.word.value}{outage}", None, TONES[verdict.word])
+    return TableCell(
+        f"{verdict.word.value}{outage}", None, TONE_BY_IMPACT[verdict.word]
+    )
 
 
-def _findings(matrix: Matrix) -> list[str]:
+def _summary_sentences(matrix: SpofMatrix) -> list[str]:
     """Summarize one target's fault results in sentences."""
     run = [cell for cell in matrix.cells if cell.not_run is None]
-    found = []
+    sentences = []
     if matrix.missing is not None:
-        found.append(f"not finished: {matrix.missing}")
+        sentences.append(f"not finished: {matrix.missing}")
     if not run:
-        return [*found, "no fault was run, so nothing is known"]
+        return [*sentences, "no fault was run, so nothing is known"]
     single = matrix.single_points
     components = list(dict.fromkeys(cell.component for cell in run))
     if single:
-        count = plural(len(single), "single point")
-        found.append(
-            f"{count} of failure among {plural(len(components), 'component')}: "
-            f"{listed(single)}"
+        count = format_count(len(single), "single point")
+        sentences.append(
+            f"{count} of failure among {format_count(len(components), 'component')}: "
+            f"{join_with_and(single)}"
         )
     else:
-        found.append(
-            f"no single point of failure among {plural(len(components), 'component')}"
-            " under these faults"
+        sentences.append(
+            "no single point of failure among "
+            f"{format_count(len(components), 'component')} under these faults"
         )
     lost = sum(len(cell.lost) for cell in run)
     twice = sum(len(cell.duplicated) for cell in run)
-    found.append(
-        f"{plural(len(run), 'fault')}: {plural(lost, 'acknowledged order')} lost, "
-        f"{twice} there twice"
+    sentences.append(
+        f"{format_count(len(run), 'fault')}: "
+        f"{format_count(lost, 'acknowledged order')} lost, {twice} there twice"
     )
-    found += _at_page(matrix, run)
-    found += _not_run(matrix.cells)
-    return found
+    sentences += _browser_sentences(matrix, run)
+    sentences += _skipped_fault_sentences(matrix.cells)
+    return sentences
 
 
-def _at_page(matrix: Matrix, run: Sequence[Cell]) -> list[str]:
-    seen = [cell.seen for cell in run if cell.seen is not None]
-    if not seen:
+def _browser_sentences(matrix: SpofMatrix, run: Sequence[FaultResult]) -> list[str]:
+    browser_impacts = [cell.seen for cell in run if cell.seen is not None]
+    if not browser_impacts:
         return []
-    usual = matrix.page_usual_s
-    lost = sum(one.orders_lost for one in seen)
-    twice = sum(one.orders_doubled for one in seen)
+    baseline_s = matrix.page_usual_s
+    lost = sum(one.orders_lost for one in browser_impacts)
+    twice = sum(one.orders_doubled for one in browser_impacts)
     return [
-        f"at the shop's page, in a browser: {plural(lost, 'named order')} lost, "
-        f"{twice} there twice; undisturbed, buying takes {usual['buy']:.1f} s and "
-        f"looking {usual['look']:.1f} s, which the seconds without leave out"
+        f"at the shop's page, in a browser: {format_count(lost, 'named order')} lost, "
+        f"{twice} there twice; undisturbed, buying takes {baseline_s['buy']:.1f} s and "
+        f"looking {baseline_s['look']:.1f} s, which the seconds without leave out"
     ]
 
 
-def _not_run(cells: Sequence[Cell]) -> list[str]:
+def _skipped_fault_sentences(cells: Sequence[FaultResult]) -> list[str]:
     reasons: dict[str, list[str]] = {}
     for cell in cells:
         if cell.not_run is not None:
             reasons.setdefault(cell.not_run, []).append(
                 f"{cell.fault} of {cell.component}"
             )
-    return [f"not run: {listed(what)} ({why})" for why, what in reasons.items()]
+    return [f"not run: {join_with_and(what)} ({why})" for why, what in reasons.items()]

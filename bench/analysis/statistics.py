@@ -30,14 +30,14 @@ from itertools import accumulate
 from math import comb
 from statistics import median
 
-LOWEST_US = 1
-HIGHEST_US = 3_600_000_000
-STEP_BITS = 11
+LATENCY_US_MIN = 1
+LATENCY_US_MAX = 3_600_000_000
+BUCKET_BITS = 11
 """Number of leading bits of a latency that select its histogram bucket. This gives a
 precision of 1 in 1,024.
 """
 # A percentile is reported only if at least this many samples lie above it.
-SAMPLES_BEYOND = 10
+TAIL_SAMPLES_MIN = 10
 QUANTILES = (0.5, 0.9, 0.95, 0.99, 0.999)
 
 
@@ -59,8 +59,8 @@ class LatencyHistogram:
 
     def record(self, latency_ns: int) -> None:
         """Add one latency; more than an hour counts as an hour."""
-        value_us = min(max(latency_ns // 1000, LOWEST_US), HIGHEST_US)
-        beyond = (1 << max(value_us.bit_length() - STEP_BITS, 0)) - 1
+        value_us = min(max(latency_ns // 1000, LATENCY_US_MIN), LATENCY_US_MAX)
+        beyond = (1 << max(value_us.bit_length() - BUCKET_BITS, 0)) - 1
         self._samples[value_us | beyond] += 1
         self._total_us += value_us
 
@@ -83,13 +83,13 @@ class LatencyHistogram:
         steps_us = sorted(self._samples)
         within = list(accumulate(self._samples[step_us] for step_us in steps_us))
         count = self.count
-        found: dict[float, float | None] = {}
+        latencies_ms: dict[float, float | None] = {}
         for quantile in quantiles:
-            found[quantile] = None
+            latencies_ms[quantile] = None
             if count >= samples_needed(quantile):
                 rank = math.ceil(round(quantile * count, 6))
-                found[quantile] = steps_us[bisect_left(within, rank)] / 1000
-        return found
+                latencies_ms[quantile] = steps_us[bisect_left(within, rank)] / 1000
+        return latencies_ms
 
     def max_ms(self) -> float:
         """Return the largest latency in ms."""
@@ -99,7 +99,7 @@ class LatencyHistogram:
         """Return the mean latency in ms. Reports use percentiles instead."""
         return self._total_us / max(self.count, 1) / 1000
 
-    def curve(self) -> list[tuple[float, float]]:
+    def percentile_curve(self) -> list[tuple[float, float]]:
         """Return (quantile, latency in ms) points for a logarithmic percentile plot.
         The points end at the highest quantile for which there are enough samples.
         """
@@ -110,13 +110,15 @@ class LatencyHistogram:
             if (1 - quantile) < step * 1.5:
                 step /= 10
             quantile = round(quantile + step, 9)
-        found = self.quantiles_ms(quantiles)
-        return [(quantile, ms) for quantile, ms in found.items() if ms is not None]
+        latencies_ms = self.quantiles_ms(quantiles)
+        return [
+            (quantile, ms) for quantile, ms in latencies_ms.items() if ms is not None
+        ]
 
 
 def samples_needed(quantile: float) -> int:
     """Return the sample size at which ten samples lie beyond a quantile."""
-    return round(SAMPLES_BEYOND / (1 - quantile))
+    return round(TAIL_SAMPLES_MIN / (1 - quantile))
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,14 +132,14 @@ class LatencySummary:
     curve: list[tuple[float, float]]
 
 
-def summarize(histogram: LatencyHistogram) -> LatencySummary:
+def summarize_latency(histogram: LatencyHistogram) -> LatencySummary:
     """Return every statistic that the histogram's sample size supports."""
     return LatencySummary(
         histogram.count,
         histogram.quantiles_ms(QUANTILES),
         histogram.max_ms(),
         histogram.mean_ms(),
-        histogram.curve(),
+        histogram.percentile_curve(),
     )
 
 
@@ -147,7 +149,7 @@ TRIALS_MIN = 6
 
 
 @dataclass(frozen=True, slots=True)
-class Interval:
+class MedianInterval:
     """A median with its confidence interval, and that interval's confidence level."""
 
     median: float
@@ -156,7 +158,7 @@ class Interval:
     confidence: float
 
 
-def rank_of(count: int) -> int:
+def confidence_rank(count: int) -> int:
     """Return the largest k for which the k-th smallest and k-th largest of `count`
     values form a 95 % confidence interval for the median, or 1 if there is none.
     """
@@ -164,7 +166,7 @@ def rank_of(count: int) -> int:
     return max((r for r in ranks if coverage(count, r) >= CONFIDENCE), default=1)
 
 
-def ranks_among(left: int, right: int, ratios: int) -> tuple[int, int]:
+def adjusted_ranks(left: int, right: int, ratios: int) -> tuple[int, int]:
     """Choose the width of the confidence intervals for comparing two samples.
 
     `left` and `right` are the sample sizes. The result holds one rank k per sample: the
@@ -173,38 +175,42 @@ def ranks_among(left: int, right: int, ratios: int) -> tuple[int, int]:
     stops when the false positive rate over `ratios` comparisons is at most 5 %, or when
     both ranks are 1.
     """
-    one, other = rank_of(left), rank_of(right)
+    one, other = confidence_rank(left), confidence_rank(right)
     while max(one, other) > 1:
-        if ratios * chance_apart(left, right, (one, other)) <= 1 - CONFIDENCE:
+        if ratios * disjoint_probability(left, right, (one, other)) <= 1 - CONFIDENCE:
             break
         one, other = (one - 1, other) if one >= other else (one, other - 1)
     return one, other
 
 
-def chance_apart(left: int, right: int, ranks: tuple[int, int] | None = None) -> float:
+def disjoint_probability(
+    left: int, right: int, ranks: tuple[int, int] | None = None
+) -> float:
     """Return the probability that the confidence intervals of two samples from the same
     distribution do not overlap. Every ordering of their values is equally likely.
     """
-    one, other = ranks or (rank_of(left), rank_of(right))
-    return _chance_above(left, right, one, other) + _chance_above(
+    one, other = ranks or (confidence_rank(left), confidence_rank(right))
+    return _probability_above(left, right, one, other) + _probability_above(
         right, left, other, one
     )
 
 
-def _chance_above(lower: int, upper: int, lower_rank: int, upper_rank: int) -> float:
+def _probability_above(
+    lower: int, upper: int, lower_rank: int, upper_rank: int
+) -> float:
     """Return the probability that the second sample's confidence interval lies wholly
     above the first sample's, if both samples come from the same distribution.
     """
     high = lower + 1 - lower_rank
-    ways = sum(
+    arrangements = sum(
         comb(high - 1 + below, below)
         * comb(lower - high + upper - below, upper - below)
         for below in range(upper_rank)
     )
-    return ways / comb(lower + upper, upper)
+    return arrangements / comb(lower + upper, upper)
 
 
-def median_interval(values: Sequence[float], rank: int = 0) -> Interval | None:
+def median_interval(values: Sequence[float], rank: int = 0) -> MedianInterval | None:
     """Return the narrowest confidence interval of at least 95 % for the median.
 
     If `rank` is given as k, the interval instead runs from the k-th smallest to the
@@ -213,8 +219,8 @@ def median_interval(values: Sequence[float], rank: int = 0) -> Interval | None:
     count = len(values)
     if count < TRIALS_MIN:
         return None
-    ordered, best = sorted(values), rank or rank_of(count)
-    return Interval(
+    ordered, best = sorted(values), rank or confidence_rank(count)
+    return MedianInterval(
         median(ordered), ordered[best - 1], ordered[count - best], coverage(count, best)
     )
 
@@ -229,18 +235,18 @@ def coverage(count: int, rank: int) -> float:
 
 def ratio_interval(
     left: Sequence[float], right: Sequence[float], ratios: int = 1
-) -> Interval | None:
+) -> MedianInterval | None:
     """Return a confidence interval for median(left) / median(right).
 
     `ratios` is the total number of comparisons being made; more comparisons widen the
     interval. The result combines the intervals of both medians, and its confidence
     level is the conservative Bonferroni bound.
     """
-    ranks = ranks_among(len(left), len(right), ratios)
+    ranks = adjusted_ranks(len(left), len(right), ratios)
     one, other = median_interval(left, ranks[0]), median_interval(right, ranks[1])
     if one is None or other is None or other.low <= 0:
         return None
-    return Interval(
+    return MedianInterval(
         one.median / other.median,
         one.low / other.high,
         one.high / other.low,
@@ -248,12 +254,12 @@ def ratio_interval(
     )
 
 
-def distinguishes(ratio: Interval) -> bool:
+def excludes_one(ratio: MedianInterval) -> bool:
     """Return whether a ratio's confidence interval excludes 1."""
     return ratio.low > 1.0 or ratio.high < 1.0
 
 
-class Finding(StrEnum):
+class ComparisonOutcome(StrEnum):
     """The outcome of statistically comparing two medians."""
 
     EQUIVALENT = "equivalent"
@@ -264,7 +270,7 @@ class Finding(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class MedianComparison:
     """The comparison of two medians by their ratio.
 
     `point` is the ratio. It is None if a sample is empty or the denominator is not
@@ -272,19 +278,19 @@ class Verdict:
     trials.
     """
 
-    finding: Finding
+    finding: ComparisonOutcome
     point: float | None
-    interval: Interval | None
+    interval: MedianInterval | None
 
     @property
-    def is_claim(self) -> bool:
+    def is_significant(self) -> bool:
         """Whether the difference is statistically significant."""
-        return self.finding in (Finding.HIGHER, Finding.LOWER)
+        return self.finding in (ComparisonOutcome.HIGHER, ComparisonOutcome.LOWER)
 
 
-def compare(
+def compare_medians(
     left: Sequence[float], right: Sequence[float], margin: float, ratios: int = 1
-) -> Verdict:
+) -> MedianComparison:
     """Test whether median(left) differs from median(right).
 
     `ratios` is the total number of comparisons being made, for the multiple-comparison
@@ -295,24 +301,28 @@ def compare(
         point = median(left) / median(right)
     interval = ratio_interval(left, right, ratios)
     if interval is None:
-        return Verdict(Finding.TOO_FEW_TRIALS, point, None)
+        return MedianComparison(ComparisonOutcome.TOO_FEW_TRIALS, point, None)
     if 1 / margin <= interval.low and interval.high <= margin:
-        return Verdict(Finding.EQUIVALENT, point, interval)
-    if not distinguishes(interval):
-        return Verdict(Finding.UNDISTINGUISHED, point, interval)
+        return MedianComparison(ComparisonOutcome.EQUIVALENT, point, interval)
+    if not excludes_one(interval):
+        return MedianComparison(ComparisonOutcome.UNDISTINGUISHED, point, interval)
     above = interval.low > 1
-    return Verdict(Finding.HIGHER if above else Finding.LOWER, point, interval)
+    return MedianComparison(
+        ComparisonOutcome.HIGHER if above else ComparisonOutcome.LOWER, point, interval
+    )
 
 
-def trials_to_tell(verdict: Verdict, trials: int, margin: float) -> int:
+def estimate_trials_needed(
+    verdict: MedianComparison, trials: int, margin: float
+) -> int:
     """Estimate how many trials per sample would show whether a ratio exceeds `margin`.
     This assumes that a confidence interval narrows with the square root of the trial
     count.
     """
     if verdict.interval is None or verdict.point is None:
         return TRIALS_MIN
-    point, inside = math.log(verdict.point), verdict.interval
-    reach = max(math.log(inside.high) - point, point - math.log(inside.low))
+    point, interval = math.log(verdict.point), verdict.interval
+    reach = max(math.log(interval.high) - point, point - math.log(interval.low))
     gap = max(abs(abs(point) - math.log(margin)), math.log(margin) / 2, 0.01)
     return max(trials + 1, math.ceil(trials * (reach / gap) ** 2))
 
@@ -320,13 +330,13 @@ def trials_to_tell(verdict: Verdict, trials: int, margin: float) -> int:
 NS_PER_S = 1_000_000_000
 WINDOW_S_MIN = 1.0
 REQUESTS_PER_WINDOW = 100
-GOOD_WINDOWS = 5
-GOOD_SHARE = 0.99
+RECOVERY_WINDOWS = 5
+RECOVERY_SUCCESS_SHARE = 0.99
 SLOWDOWN_MAX = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class Sample:
+class RequestSample:
     """One request or operation: its start, success and duration."""
 
     at_ns: int
@@ -335,7 +345,7 @@ class Sample:
 
 
 @dataclass(frozen=True, slots=True)
-class Window:
+class WindowStatistics:
     """Request statistics for one time window. `p99_ms` is None if it is empty."""
 
     start_s: float
@@ -345,13 +355,13 @@ class Window:
     p99_ms: float | None
 
     @property
-    def share_ok(self) -> float:
+    def success_rate(self) -> float:
         """The share of successful requests; 0 if there were none."""
         return self.ok / self.count if self.count else 0.0
 
 
 @dataclass(frozen=True, slots=True)
-class Recovery:
+class RecoveryTimes:
     """Seconds from a fault's injection until availability and performance recovered.
 
     A time is None if the load ended first. `resolution_s` is the precision of both
@@ -361,7 +371,7 @@ class Recovery:
     availability_rto_s: float | None
     performance_rto_s: float | None
     resolution_s: float
-    windows: tuple[Window, ...]
+    windows: tuple[WindowStatistics, ...]
 
 
 def window_width_s(requests_per_s: float) -> float:
@@ -371,20 +381,20 @@ def window_width_s(requests_per_s: float) -> float:
     return max(WINDOW_S_MIN, REQUESTS_PER_WINDOW / requests_per_s)
 
 
-def cut_windows(
-    samples: Sequence[Sample], start_s: float, end_s: float, width_s: float
-) -> tuple[Window, ...]:
+def split_into_windows(
+    samples: Sequence[RequestSample], start_s: float, end_s: float, width_s: float
+) -> tuple[WindowStatistics, ...]:
     """Group samples into consecutive windows of `width_s` seconds from `start_s` on. A
     partial window before `end_s` is dropped.
     """
     count = max(0, math.floor((end_s - start_s) / width_s + 1e-9))
-    buckets: list[list[Sample]] = [[] for _ in range(count)]
+    buckets: list[list[RequestSample]] = [[] for _ in range(count)]
     for sample in samples:
         index = math.floor((sample.at_ns / NS_PER_S - start_s) / width_s)
         if 0 <= index < count:
             buckets[index].append(sample)
     return tuple(
-        Window(
+        WindowStatistics(
             start_s + index * width_s,
             width_s,
             len(bucket),
@@ -403,13 +413,15 @@ def rank_quantile_ms(latencies_ns: Sequence[int], quantile: float) -> float | No
     return ordered[math.ceil(round(quantile * len(ordered), 6)) - 1] / 1e6
 
 
-def recovery(
-    windows: Sequence[Window], injected_s: float, baseline_p99_ms: float | None
-) -> Recovery:
+def recovery_times(
+    windows: Sequence[WindowStatistics],
+    injected_s: float,
+    baseline_p99_ms: float | None,
+) -> RecoveryTimes:
     """Compute how long availability and performance took to recover from a fault.
     `windows` must start at the time of the fault.
     """
-    available = [window.share_ok >= GOOD_SHARE for window in windows]
+    available = [window.success_rate >= RECOVERY_SUCCESS_SHARE for window in windows]
     limit = None if baseline_p99_ms is None else SLOWDOWN_MAX * baseline_p99_ms
     fast = [
         good
@@ -418,15 +430,17 @@ def recovery(
         and window.p99_ms <= limit
         for good, window in zip(available, windows, strict=True)
     ]
-    return Recovery(
-        _first_run(windows, available, injected_s),
-        _first_run(windows, fast, injected_s),
+    return RecoveryTimes(
+        _time_to_stable_windows(windows, available, injected_s),
+        _time_to_stable_windows(windows, fast, injected_s),
         windows[0].width_s if windows else WINDOW_S_MIN,
         tuple(windows),
     )
 
 
-def worst_share(samples: Sequence[Sample], width_s: float) -> float | None:
+def worst_success_rate(
+    samples: Sequence[RequestSample], width_s: float
+) -> float | None:
     """Return the lowest success rate in any fixed time window of `width_s` seconds.
     Windows with fewer than ten samples are ignored; if all are ignored, return None.
     """
@@ -439,12 +453,12 @@ def worst_share(samples: Sequence[Sample], width_s: float) -> float | None:
     return min(shares) if shares else None
 
 
-def _first_run(
-    windows: Sequence[Window], good: Sequence[bool], injected_s: float
+def _time_to_stable_windows(
+    windows: Sequence[WindowStatistics], good: Sequence[bool], injected_s: float
 ) -> float | None:
     run = 0
     for index, is_good in enumerate(good):
         run = run + 1 if is_good else 0
-        if run == GOOD_WINDOWS:
-            return windows[index - GOOD_WINDOWS + 1].start_s - injected_s
+        if run == RECOVERY_WINDOWS:
+            return windows[index - RECOVERY_WINDOWS + 1].start_s - injected_s
     return None

@@ -1,8 +1,8 @@
 """Judges the probes of a load sweep, and chooses the rate of the next one.
 
-    while (rate := rate_after(scenario, probes)) is not None:
+    while (rate := next_probe_rate(scenario, probes)) is not None:
         probes.append(judge_probe(measure(rate), scenario, len(probes) + 1))
-    capacity = capacity_from(probes, scenario.orders_per_session)
+    capacity = capacity_from_probes(probes, scenario.orders_per_session)
 
 The sweep finds the maximum sustained throughput (the "knee") with short measurements at
 fixed rates ("probes"). A probe is sustained if 99.9 % of its orders were acknowledged,
@@ -19,34 +19,34 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
 
-from chandlery.bench.analysis.cost import used
-from chandlery.bench.analysis.objective import PAUSE_SHARE, judge
-from chandlery.bench.analysis.observations import LimitHit, hits_of
+from chandlery.bench.analysis.cost import usage_between
+from chandlery.bench.analysis.objective import STALL_SHARE_OF_SLO, evaluate_slo
+from chandlery.bench.analysis.observations import LimitHit, trial_limit_hits
 from chandlery.bench.analysis.statistics import LatencyHistogram, rank_quantile_ms
 from chandlery.bench.analysis.terms import (
-    SHOP_TERMS,
-    terms_of,
+    SHOP_WORDING,
+    workload_wording,
 )
 from chandlery.bench.analysis.validity import (
-    OBSERVER_LAG,
-    USUAL,
-    Gate,
-    gates,
-    observer_gates,
+    DEFAULT_VALIDITY,
+    OBSERVER_LAG_CHECK,
+    ValidityCheck,
+    observer_lag_checks,
+    validity_checks,
 )
-from chandlery.bench.errors import BenchError, Exit
+from chandlery.bench.errors import BenchError, ExitCode
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.results.samples import NS_PER_S, Record
-from chandlery.bench.workload.scenario import KneeSearch, Scenario, probe_scenario
+from chandlery.bench.workload.scenario import Scenario, SweepSettings, probe_scenario
 
-HALVINGS_DOWN = 4
+RATE_HALVINGS_MAX = 4
 """By default, the sweep goes down to the first rate halved this many times."""
-GOODPUT_SHARE = 0.999
-FAST_MS = 100.0
+GOODPUT_SHARE_MIN = 0.999
+LOW_LATENCY_LIMIT_MS = 100.0
 """Reports give the maximum throughput at this latency limit, in addition to the maximum
 throughput at the SLO's limit.
 """
-GENERATOR_CPU, CPU_SUPPLY = "generator CPU", "CPU supply"
+GENERATOR_CPU_CHECK, CPU_SUPPLY_CHECK = "generator CPU", "CPU supply"
 SATURATED_SHARE = 0.9
 """A server or a machine is saturated if it uses this fraction of its CPU."""
 QUEUE_SHARE = 0.25
@@ -55,11 +55,11 @@ BACKLOG_SIGMAS = 2.0
 """A standing queue counts only if it also exceeds the random variation in the number of
 arrivals by this many standard deviations.
 """
-MISS_REPEATS = 3
+MISS_PROBES_MIN = 3
 """The upper end of the range needs a majority of at least this many probes, because one
 stall can make a probe miss, whereas nothing makes a target faster by chance.
 """
-INVALID_MAX = 2
+INVALID_PROBES_MAX = 2
 """After this many invalid probes, a rate counts as not measurable on this machine."""
 
 
@@ -99,21 +99,21 @@ class ProbeResult:
     backlog_first: float
     backlog_last: float
     given_up_s: float | None
-    gates: list[Gate]
+    gates: list[ValidityCheck]
     reasons: list[str]
     limits_hit: list[LimitHit] = field(default_factory=list)
     completed_orders_per_s: float | None = None
     servers: list[ServerLoad] = field(default_factory=list)
     machine_share: float | None = None
     blocks_per_s: float = 0.0
-    unit: str = SHOP_TERMS.rate
+    unit: str = SHOP_WORDING.rate_unit
 
     @property
     def sustained(self) -> bool:
         """Whether the target sustained the offered rate."""
         return not self.reasons
 
-    def meets(self, latency_ms: float) -> bool:
+    def meets_latency(self, latency_ms: float) -> bool:
         """True if the rate was sustained and the order latency at the SLO's quantile
         was at most `latency_ms`.
         """
@@ -128,27 +128,29 @@ class ProbeResult:
         return min(self.goodput_orders_per_s, completed or math.inf)
 
     @property
-    def verdict(self) -> str:
+    def outcome_text(self) -> str:
         """The rate and its outcome, for progress output."""
-        how = "; ".join(self.reasons)
+        reason_text = "; ".join(self.reasons)
         if self.sustained:
-            how = f"sustained {self.orders_per_s:.0f} {self.unit}"
+            reason_text = f"sustained {self.orders_per_s:.0f} {self.unit}"
         elif not self.is_valid:
-            how += f" (invalid: {self.disturbance})"
-        return f"{self.sessions_per_s:g} sessions/s: {how}"
+            reason_text += f" (invalid: {self.disturbance})"
+        return f"{self.sessions_per_s:g} sessions/s: {reason_text}"
 
     @property
     def generator_cpu_share(self) -> float | None:
         """The load generator's CPU use in its busiest second, in cores."""
-        return next((g.found for g in self.gates if g.name == GENERATOR_CPU), None)
+        return next(
+            (g.found for g in self.gates if g.name == GENERATOR_CPU_CHECK), None
+        )
 
     @property
     def disturbance(self) -> str:
         """What other than the target may have limited this probe, or ""."""
-        failed = {gate.name for gate in self.gates if not gate.holds}
-        if CPU_SUPPLY in failed:
+        failed = {gate.name for gate in self.gates if not gate.passes}
+        if CPU_SUPPLY_CHECK in failed:
             return "machine out of CPU"
-        if OBSERVER_LAG in failed:
+        if OBSERVER_LAG_CHECK in failed:
             return "block observer fell behind"
         return "generator at its limit" if failed else ""
 
@@ -167,7 +169,7 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     """Judge whether the target sustained the rate of one load sweep measurement."""
     rate, given_up_s = raw.record.sessions_per_s, raw.record.given_up_s
     if rate is None:
-        raise BenchError(f"probe {number} does not record its rate", Exit.STORAGE)
+        raise BenchError(f"probe {number} does not record its rate", ExitCode.STORAGE)
     probe = probe_scenario(scenario, rate)
     objective = probe.objective
     end_s = probe.phases.load_s if given_up_s is None else given_up_s
@@ -180,18 +182,21 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     orders = [r for r in all_orders if start_ns <= r.intended_ns < end_ns]
     good = sum(record.outcome == "ok" for record in orders)
     p50_ms, quantile_ms = _latencies_ms(orders, probe)
-    judged = judge(objective, measured, raw.lag, workload)
-    first, last = backlog_ends(raw.records, start_s, end_s)
-    # Allow the load generator a scheduling delay of PAUSE_SHARE times the SLO's latency
-    # limit, whatever the scenario says. A smaller delay could not explain a missed SLO.
-    limits = replace(USUAL, lag_p99_ms=PAUSE_SHARE * objective.order_latency_ms)
-    checked = gates(raw, measured, probe.phases, limits)
-    checked += observer_gates(raw, orders, objective)
-    reasons = _reasons(probe, given_up_s, (len(orders), good), quantile_ms)
-    reasons = reasons or [*(judged.misses if judged.held is False else ())]
+    slo_result = evaluate_slo(objective, measured, raw.lag, workload)
+    first, last = backlog_at_start_and_end(raw.records, start_s, end_s)
+    # Allow the load generator a scheduling delay of STALL_SHARE_OF_SLO times the SLO's
+    # latency limit, whatever the scenario says. A smaller delay could not explain a
+    # missed SLO.
+    limits = replace(
+        DEFAULT_VALIDITY, lag_p99_ms=STALL_SHARE_OF_SLO * objective.order_latency_ms
+    )
+    checked = validity_checks(raw, measured, probe.phases, limits)
+    checked += observer_lag_checks(raw, orders, objective)
+    reasons = _failure_reasons(probe, given_up_s, (len(orders), good), quantile_ms)
+    reasons = reasons or [*(slo_result.misses if slo_result.held is False else ())]
     if last - first > _backlog_max(len(measured), seconds, objective.order_latency_ms):
         reasons.append(f"backlog grew from {first:.0f} to {last:.0f} operations")
-    reasons += [g.sentence for g in checked if g.unit == "of all" and not g.holds]
+    reasons += [g.sentence for g in checked if g.unit == "of all" and not g.passes]
     servers, machine_share = _cpu_use(raw, start_ns, end_ns)
     blocks = sum(start_ns <= b.get("final_ns", -1) < end_ns for b in raw.observations)
     return ProbeResult(
@@ -204,14 +209,14 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
         backlog_first=first,
         backlog_last=last,
         given_up_s=given_up_s,
-        gates=checked + _supply_gates(servers, machine_share),
+        gates=checked + _cpu_supply_checks(servers, machine_share),
         reasons=reasons,
-        limits_hit=hits_of(raw),
+        limits_hit=trial_limit_hits(raw),
         completed_orders_per_s=_completed_per_s(all_orders, start_ns, end_ns),
         servers=servers,
         machine_share=machine_share,
         blocks_per_s=blocks / seconds,
-        unit=terms_of(workload).rate,
+        unit=workload_wording(workload).rate_unit,
     )
 
 
@@ -236,37 +241,37 @@ def _completed_per_s(
     order can complete sooner than the fastest one did, so that time is left out.
     """
     orders = [r for r in records if r.outcome == "ok"]
-    done = sum(start_ns <= r.intended_ns and r.final_ns < end_ns for r in orders)
-    if not done:
+    completed = sum(start_ns <= r.intended_ns and r.final_ns < end_ns for r in orders)
+    if not completed:
         return 0.0
     shortest_ns = min(record.latency_ns for record in orders)
-    return (done - 1) * NS_PER_S / (end_ns - start_ns - shortest_ns)
+    return (completed - 1) * NS_PER_S / (end_ns - start_ns - shortest_ns)
 
 
-def _reasons(
+def _failure_reasons(
     scenario: Scenario,
     given_up_s: float | None,
     counts: tuple[int, int],
     quantile_ms: float | None,
 ) -> list[str]:
     offered, good = counts
-    objective, many = scenario.objective, terms_of(scenario.workload).many
+    objective, many = scenario.objective, workload_wording(scenario.workload).many
     name = f"p{objective.order_quantile * 100:g}"
-    found = []
+    reasons = []
     if given_up_s is not None:
-        found.append(
+        reasons.append(
             f"given up after {given_up_s:.0f} s: too many {many} took over "
             f"{objective.order_latency_ms:g} ms"
         )
-    if offered == 0 or good < GOODPUT_SHARE * offered:
-        found.append(f"{good} of {offered} offered {many} were acknowledged")
-    if quantile_ms is None and not found:
-        found.append(f"{offered} {many} are too few for a {name}")
+    if offered == 0 or good < GOODPUT_SHARE_MIN * offered:
+        reasons.append(f"{good} of {offered} offered {many} were acknowledged")
+    if quantile_ms is None and not reasons:
+        reasons.append(f"{offered} {many} are too few for a {name}")
     if quantile_ms is not None and quantile_ms > objective.order_latency_ms:
-        found.append(
+        reasons.append(
             f"{name} {quantile_ms:.0f} ms, beyond {objective.order_latency_ms:g} ms"
         )
-    return found
+    return reasons
 
 
 def _backlog_max(operations: int, seconds: float, slo_ms: float) -> float:
@@ -275,7 +280,7 @@ def _backlog_max(operations: int, seconds: float, slo_ms: float) -> float:
     return max(in_queue, BACKLOG_SIGMAS * math.sqrt(operations))
 
 
-def backlog_ends(
+def backlog_at_start_and_end(
     records: Sequence[Record], start_s: float, end_s: float
 ) -> tuple[float, float]:
     """Return the typical number of operations in progress in the first third of a
@@ -313,7 +318,7 @@ def _cpu_use(
     first, last = samples[0], samples[-1]
     servers = [
         ServerLoad(name, u.role, u.cpu_s / u.seconds, raw.record.server_cores)
-        for name, u in used(first, last).items()
+        for name, u in usage_between(first, last).items()
     ]
     if "machine" not in first:
         return servers, None
@@ -322,114 +327,126 @@ def _cpu_use(
     return servers, busy_s / seconds / last["machine"]["cores"]
 
 
-def _supply_gates(
+def _cpu_supply_checks(
     servers: Sequence[ServerLoad], machine_share: float | None
-) -> list[Gate]:
+) -> list[ValidityCheck]:
     """Return the check that the machine could supply the servers' allowances. It fails
     if the machine was saturated before any server had used up its own allowance.
     """
     shares = [s.utilization for s in servers if s.utilization is not None]
     if not shares or machine_share is None or max(shares) >= SATURATED_SHARE:
         return []
-    return [Gate(CPU_SUPPLY, machine_share, SATURATED_SHARE, "of the machine in use")]
+    return [
+        ValidityCheck(
+            CPU_SUPPLY_CHECK, machine_share, SATURATED_SHARE, "of the machine in use"
+        )
+    ]
 
 
 # Choosing the next rate
 
 
 @dataclass(frozen=True, slots=True)
-class Tried:
+class RateOutcome:
     """One rate of the load sweep, and whether it was sustained."""
 
     sessions_per_s: float
     sustained: bool
 
 
-def knee_of(tried: Sequence[Tried]) -> float | None:
+def max_sustained_rate(tried: Sequence[RateOutcome]) -> float | None:
     """Return the highest sustained rate that is lower than every rate that failed, or
     None if there is no such rate.
     """
-    limit = lowest_refused(tried) or math.inf
-    held = (t.sessions_per_s for t in tried if t.sustained and t.sessions_per_s < limit)
-    return max(held, default=None)
+    limit = lowest_failed_rate(tried) or math.inf
+    sustained_rates = (
+        t.sessions_per_s for t in tried if t.sustained and t.sessions_per_s < limit
+    )
+    return max(sustained_rates, default=None)
 
 
-def lowest_refused(tried: Sequence[Tried]) -> float | None:
+def lowest_failed_rate(tried: Sequence[RateOutcome]) -> float | None:
     """Return the lowest rate that was not sustained, or None if all were."""
     return min((t.sessions_per_s for t in tried if not t.sustained), default=None)
 
 
-def next_rate(search: KneeSearch, tried: Sequence[Tried]) -> float | None:
+def next_untried_rate(
+    search: SweepSettings, tried: Sequence[RateOutcome]
+) -> float | None:
     """Return the next new rate to try, or None if the range is narrow enough."""
     if not tried:
         return search.start_sessions_per_s
     if len(tried) >= search.probes_max:
         return None
-    held, refused = knee_of(tried), lowest_refused(tried)
+    max_rate, refused = max_sustained_rate(tried), lowest_failed_rate(tried)
     if refused is None:
-        assert held is not None, "what was not refused was sustained"
-        if held >= search.sessions_per_s_max:
+        assert max_rate is not None, "what was not refused was sustained"
+        if max_rate >= search.sessions_per_s_max:
             return None
-        return min(search.factor * held, search.sessions_per_s_max)
-    if held is None:
+        return min(search.factor * max_rate, search.sessions_per_s_max)
+    if max_rate is None:
         lower = refused / search.factor
-        floor = search.start_sessions_per_s / 2**HALVINGS_DOWN
+        floor = search.start_sessions_per_s / 2**RATE_HALVINGS_MAX
         return lower if lower >= (search.sessions_per_s_min or floor) else None
-    is_close = round(refused / held, 9) <= search.resolution
-    return None if is_close else (held + refused) / 2
+    is_close = round(refused / max_rate, 9) <= search.resolution
+    return None if is_close else (max_rate + refused) / 2
 
 
-def by_rate(probes: Sequence[ProbeResult]) -> dict[float, list[ProbeResult]]:
+def probes_by_rate(probes: Sequence[ProbeResult]) -> dict[float, list[ProbeResult]]:
     """Group the load sweep's measurements by rate, in the order of the sweep."""
-    found: dict[float, list[ProbeResult]] = {}
+    grouped: dict[float, list[ProbeResult]] = {}
     for probe in probes:
-        found.setdefault(probe.sessions_per_s, []).append(probe)
-    return found
+        grouped.setdefault(probe.sessions_per_s, []).append(probe)
+    return grouped
 
 
-def lead_of(probes: Sequence[ProbeResult], latency_ms: float = math.inf) -> int:
+def net_pass_count(probes: Sequence[ProbeResult], latency_ms: float = math.inf) -> int:
     """Return the number of valid probes that passed, minus the number that failed. To
     pass, a probe must sustain its rate with a latency of at most `latency_ms`.
     """
-    return sum(1 if p.meets(latency_ms) else -1 for p in probes if p.is_valid)
+    return sum(1 if p.meets_latency(latency_ms) else -1 for p in probes if p.is_valid)
 
 
-def _is_settled(probes: Sequence[ProbeResult], repeats: int) -> bool:
+def _has_majority(probes: Sequence[ProbeResult], repeats: int) -> bool:
     """Return whether the majority of up to `repeats` valid probes is known."""
-    return abs(lead_of(probes)) > max(0, repeats - sum(p.is_valid for p in probes))
+    return abs(net_pass_count(probes)) > max(
+        0, repeats - sum(p.is_valid for p in probes)
+    )
 
 
-def settled_rates(probes: Sequence[ProbeResult], repeats: int = 1) -> list[Tried]:
+def decided_rates(probes: Sequence[ProbeResult], repeats: int = 1) -> list[RateOutcome]:
     """Return the rates at which the majority of `repeats` valid probes is known."""
     return [
-        Tried(rate, lead_of(those) > 0)
-        for rate, those in by_rate(probes).items()
-        if _is_settled(those, repeats)
+        RateOutcome(rate, net_pass_count(those) > 0)
+        for rate, those in probes_by_rate(probes).items()
+        if _has_majority(those, repeats)
     ]
 
 
-def rate_after(scenario: Scenario, probes: Sequence[ProbeResult]) -> float | None:
+def next_probe_rate(scenario: Scenario, probes: Sequence[ProbeResult]) -> float | None:
     """Return the rate of the sweep's next probe, or None if the sweep is finished.
 
     One valid probe per rate narrows the range. Its two ends are then repeated, and the
     search continues if that overturns one of them.
     """
-    search, rates = scenario.knee, by_rate(probes)
+    search, rates = scenario.knee, probes_by_rate(probes)
     assert search is not None, "the scenario was checked when it was read"
 
     def needs_probe(rate: float, repeats: int) -> bool:
         invalid = sum(not probe.is_valid for probe in rates[rate])
-        return invalid < INVALID_MAX and not _is_settled(rates[rate], repeats)
+        return invalid < INVALID_PROBES_MAX and not _has_majority(rates[rate], repeats)
 
     if undecided := [rate for rate in rates if needs_probe(rate, 1)]:
         return undecided[0]
     # A rate that cannot be measured bounds the search as a missed rate does.
-    tried = [Tried(rate, lead_of(those) > 0) for rate, those in rates.items()]
-    if (new_rate := next_rate(search, tried)) is not None:
+    outcomes = [
+        RateOutcome(rate, net_pass_count(those) > 0) for rate, those in rates.items()
+    ]
+    if (new_rate := next_untried_rate(search, outcomes)) is not None:
         return new_rate
     ends = (
-        (lowest_refused(tried), max(MISS_REPEATS, search.repeats)),
-        (knee_of(tried), search.repeats),
+        (lowest_failed_rate(outcomes), max(MISS_PROBES_MIN, search.repeats)),
+        (max_sustained_rate(outcomes), search.repeats),
     )
     return next((r for r, repeats in ends if r and needs_probe(r, repeats)), None)
 
@@ -456,7 +473,7 @@ class Capacity:
     bottleneck: ServerLoad | None = None
 
 
-def capacity_from(
+def capacity_from_probes(
     probes: Sequence[ProbeResult],
     orders_per_session: float,
     latency_ms: float = math.inf,
@@ -464,39 +481,50 @@ def capacity_from(
     """Return the maximum throughput within both the SLO and the latency limit
     `latency_ms`, or None if no measured rate qualifies.
     """
-    rates, knee = by_rate(probes), knee_of(settled_rates(probes)) or 0.0
-    met = [r for r in rates if r <= knee and lead_of(rates[r], latency_ms) > 0]
-    if not met:
+    rates, max_rate = (
+        probes_by_rate(probes),
+        max_sustained_rate(decided_rates(probes)) or 0.0,
+    )
+    passing_rates = [
+        r for r in rates if r <= max_rate and net_pass_count(rates[r], latency_ms) > 0
+    ]
+    if not passing_rates:
         return None
-    rate = max(met)
-    done = median(p.orders_per_s for p in rates[rate] if p.meets(latency_ms))
+    rate = max(passing_rates)
+    throughput = median(
+        p.orders_per_s for p in rates[rate] if p.meets_latency(latency_ms)
+    )
     above = min((other for other in rates if other > rate), default=None)
     if above is None:
-        return Capacity(rate, done, None, None, undecided="no higher rate was tried")
-    missed = [probe for probe in rates[above] if not probe.meets(latency_ms)]
+        return Capacity(
+            rate, throughput, None, None, undecided="no higher rate was tried"
+        )
+    missed = [probe for probe in rates[above] if not probe.meets_latency(latency_ms)]
     if undecided := undecided_reason(rates[above], latency_ms):
         late = [p for p in missed if p.disturbance.startswith("generator")]
         share = max((p.generator_cpu_share or 0.0 for p in late), default=None)
-        return Capacity(rate, done, None, None, share, undecided)
+        return Capacity(rate, throughput, None, None, share, undecided)
     valid = [probe for probe in missed if probe.is_valid]
     # Arrivals are random, so a probe may have offered more than its nominal rate.
     offered = (p.offered_orders_per_s for p in valid if p.given_up_s is None)
-    refused = max(above * orders_per_session, done, *offered)
-    return Capacity(rate, done, above, refused, bottleneck=bottleneck_of(valid))
+    refused = max(above * orders_per_session, throughput, *offered)
+    return Capacity(rate, throughput, above, refused, bottleneck=find_bottleneck(valid))
 
 
 def undecided_reason(probes: Sequence[ProbeResult], latency_ms: float) -> str:
     """Return why the probes at one rate do not show that the target missed it, or "" if
     they do. A probe that was only slower than `latency_ms` must be undisturbed too.
     """
-    passed = sum(probe.meets(latency_ms) for probe in probes)
-    missed = [probe.disturbance for probe in probes if not probe.meets(latency_ms)]
+    passed = sum(probe.meets_latency(latency_ms) for probe in probes)
+    missed = [
+        probe.disturbance for probe in probes if not probe.meets_latency(latency_ms)
+    ]
     if missed.count("") > passed:
         return ""
     return max(missed, default="") or "its probes disagreed"
 
 
-def bottleneck_of(probes: Sequence[ProbeResult]) -> ServerLoad | None:
+def find_bottleneck(probes: Sequence[ProbeResult]) -> ServerLoad | None:
     """Return the server that used the most CPU in any of the probes."""
     servers = (server for probe in probes for server in probe.servers)
     return max(servers, key=lambda server: server.cores, default=None)

@@ -1,6 +1,6 @@
 """The words with which results describe a workload, taken from its stored profile.
 
-    terms = terms_of(scenario.workload)
+    terms = workload_wording(scenario.workload)
     f"{terms.count(3)} at 5 {terms.rate}"  # "3 transfers at 5 transfers/s"
 
 Fields and stored keys that are named after orders, such as `goodput_orders_per_s`, are
@@ -15,7 +15,7 @@ from chandlery.bench.workload.shop import SHOP
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class Wording:
     """The words for a workload's counted operations."""
 
     one: str
@@ -28,7 +28,7 @@ class Terms:
     """What reports show instead of a number of losses if nothing was read back."""
 
     @property
-    def rate(self) -> str:
+    def rate_unit(self) -> str:
         """The unit of throughput, such as "orders/s"."""
         return f"{self.many}/s"
 
@@ -38,13 +38,13 @@ class Terms:
         return " ".join(filter(None, (f"{number:,}", adjective, noun)))
 
 
-def terms_of(workload: WorkloadProfile) -> Terms:
+def workload_wording(workload: WorkloadProfile) -> Wording:
     """Return the words that reports use for a workload."""
     one, many = printable(workload.noun), printable(workload.plural)
     if workload.is_builtin:
-        return Terms(one, many, "buyer", capitalized(one), "not read back")
+        return Wording(one, many, "buyer", capitalized(one), "not read back")
     subject = workload.counted[0] if len(workload.counted) == 1 else capitalized(one)
-    return Terms(one, many, "client", printable(subject), "not audited")
+    return Wording(one, many, "client", printable(subject), "not audited")
 
 
 def operation_label(workload: WorkloadProfile, operation: str) -> str:
@@ -52,7 +52,7 @@ def operation_label(workload: WorkloadProfile, operation: str) -> str:
     return operation.replace("_", " ") if workload.is_builtin else printable(operation)
 
 
-def has_counted(workload: WorkloadProfile, operations: Iterable[str]) -> bool:
+def has_counted_operation(workload: WorkloadProfile, operations: Iterable[str]) -> bool:
     """Return whether any of the operations counts towards the workload's throughput."""
     return any(name in workload.counted for name in operations)
 
@@ -85,4 +85,4 @@ def printable(text: str) -> str:
     return "".join(letter if letter.isprintable() else " " for letter in text)
 
 
-SHOP_TERMS = terms_of(SHOP)
+SHOP_WORDING = workload_wording(SHOP)

@@ -13,41 +13,52 @@ from typing import Any
 
 from chandlery.bench.analysis.faults import FaultTimeline, fault_timelines
 from chandlery.bench.analysis.objective import (
-    Failure,
-    Judgement,
-    failures_of,
-    judge,
+    FailureCount,
+    SloVerdict,
+    count_failures,
+    evaluate_slo,
 )
-from chandlery.bench.analysis.observations import Blocks, LimitHit, blocks_of, hits_of
-from chandlery.bench.analysis.orders import Check, OrderVerdict, run_checks
-from chandlery.bench.analysis.regions import PlaceResult, places_of
-from chandlery.bench.analysis.resources import Cost, baseline_cost
+from chandlery.bench.analysis.observations import (
+    BlockStatistics,
+    LimitHit,
+    summarize_blocks,
+    trial_limit_hits,
+)
+from chandlery.bench.analysis.orders import CheckResult, OrderVerdict, run_checks
+from chandlery.bench.analysis.regions import SiteResult, site_results
+from chandlery.bench.analysis.resources import BaselineCost, baseline_cost
 from chandlery.bench.analysis.statistics import (
     LatencyHistogram,
     LatencySummary,
-    summarize,
+    summarize_latency,
 )
 from chandlery.bench.analysis.terms import (
-    has_counted,
-    terms_of,
+    has_counted_operation,
     why_not_audited,
+    workload_wording,
 )
-from chandlery.bench.analysis.validity import Busy, Gate, busy_of, gates, observer_gates
+from chandlery.bench.analysis.validity import (
+    MachineLoad,
+    ValidityCheck,
+    measure_machine_load,
+    observer_lag_checks,
+    validity_checks,
+)
 from chandlery.bench.results.folder import HEAL_FAILED
-from chandlery.bench.results.history import RawTrial, chosen
+from chandlery.bench.results.history import RawTrial, filter_records
 from chandlery.bench.results.records import (
     TrialRecord,
 )
 from chandlery.bench.results.samples import NS_PER_S, Record
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.scenario import (
-    HOURS,
+    HOURS_PER_DAY,
     Phases,
     Scenario,
 )
 from chandlery.bench.workload.shop import SHOP
 
-JOURNEY, SESSION = "a buyer's whole session", "whole session"
+BUYER_SESSION_LABEL, SESSION_LABEL = "a buyer's whole session", "whole session"
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +82,7 @@ class OperationResult:
 
 
 @dataclass(frozen=True, slots=True)
-class Period:
+class PeriodResult:
     """The orders that began in one period of a trial with a varying arrival rate.
 
     `at_s` is the middle of the period, and `orders_per_s` counts acknowledged orders. A
@@ -94,35 +105,35 @@ class TrialResult:
     seed: int
     load_name: str
     repetition: int
-    gates: list[Gate]
+    gates: list[ValidityCheck]
     sessions: int
     offered_orders_per_s: float
     goodput_orders_per_s: float
     operations: dict[str, OperationResult]
     journey: OperationResult
     shopper_success_share: float
-    cost: Cost | None
+    cost: BaselineCost | None
     faults: list[FaultTimeline]
     orders: OrderVerdict | None
-    checks: list[Check]
+    checks: list[CheckResult]
     goodput_per_second: list[tuple[int, int]]
     order_points: list[tuple[float, float, str]]
     load_s: float
     requests_per_s_max: float
-    blocks: Blocks | None
-    busy: Busy
+    blocks: BlockStatistics | None
+    busy: MachineLoad
     facts: dict[str, Any]
-    objective: Judgement
-    failures: list[Failure]
-    places: list[PlaceResult] = field(default_factory=list)
-    periods: list[Period] = field(default_factory=list)
+    objective: SloVerdict
+    failures: list[FailureCount]
+    places: list[SiteResult] = field(default_factory=list)
+    periods: list[PeriodResult] = field(default_factory=list)
     limits_hit: list[LimitHit] = field(default_factory=list)
     workload: WorkloadProfile = SHOP
     combined: OperationResult | None = None
     """All counted operations together, if the workload has several."""
 
     @property
-    def not_audited(self) -> str:
+    def unaudited_reason(self) -> str:
         """Why the workload cannot be audited, or "" if it can."""
         return why_not_audited(self.workload)
 
@@ -132,14 +143,14 @@ class TrialResult:
         return TrialRecord.of(self.facts)
 
     @property
-    def counted(self) -> OperationResult | None:
+    def counted_result(self) -> OperationResult | None:
         """The results of the counted operations, or None if the trial has none."""
         return self.combined or self.operations.get(self.workload.counted[0])
 
     @property
     def is_valid(self) -> bool:
         """True if the trial passed every validity check."""
-        return all(gate.holds for gate in self.gates)
+        return all(gate.passes for gate in self.gates)
 
     @property
     def interrupted_s(self) -> float | None:
@@ -159,117 +170,130 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
     its rate and faults, not that of the whole run.
     """
     phases, workload, stored = scenario.phases, scenario.workload, raw.record
-    baseline = in_phase(raw.records, scenario, "baseline")
-    all_orders = chosen(raw.records, lambda r: r.operation in workload.counted)
-    orders = in_phase(all_orders, scenario, "baseline")
-    verdict, checks = _audit(raw, workload)
+    baseline = records_in_phase(raw.records, scenario, "baseline")
+    all_orders = filter_records(raw.records, lambda r: r.operation in workload.counted)
+    orders = records_in_phase(all_orders, scenario, "baseline")
+    verdict, checks = _audit_trial(raw, workload)
     lost = None if verdict is None else set(verdict.lost)
     return TrialResult(
         number=number,
         seed=stored.seed,
         load_name=stored.load_name,
         repetition=stored.repetition,
-        gates=gates(raw, baseline, phases, scenario.validity)
-        + observer_gates(raw, orders, scenario.objective),
+        gates=validity_checks(raw, baseline, phases, scenario.validity)
+        + observer_lag_checks(raw, orders, scenario.objective),
         sessions=stored.load.sessions,
         offered_orders_per_s=len(orders) / phases.baseline_s,
         goodput_orders_per_s=_goodput_per_s(all_orders, phases),
         operations={
-            name: _operation(name, chosen(baseline, partial(_is, name)))
+            name: _operation_result(
+                name, filter_records(baseline, partial(_is_operation, name))
+            )
             for name in scenario.operations
         },
-        journey=_journey(raw.records, baseline, workload),
-        shopper_success_share=_share_ok(raw.records),
+        journey=_buyer_session_result(raw.records, baseline, workload),
+        shopper_success_share=_success_rate(raw.records),
         cost=baseline_cost(raw, workload),
         faults=fault_timelines(raw, scenario, baseline, lost),
         orders=verdict,
         checks=checks,
-        goodput_per_second=_per_second(all_orders, scenario),
+        goodput_per_second=_orders_by_second(all_orders, scenario),
         order_points=[
             (r.intended_ns / 1e9, r.latency_ns / 1e6, r.outcome) for r in all_orders
         ],
         load_s=phases.load_s,
-        requests_per_s_max=_busiest_second(raw.records),
-        blocks=blocks_of(raw.observations, phases.load_s),
-        busy=busy_of(raw, baseline, phases),
+        requests_per_s_max=_peak_requests_per_s(raw.records),
+        blocks=summarize_blocks(raw.observations, phases.load_s),
+        busy=measure_machine_load(raw, baseline, phases),
         facts=raw.facts,
-        objective=judge(scenario.objective, baseline, raw.lag, workload),
-        failures=failures_of(raw.records, _first_fault_s(raw)),
-        places=places_of(raw.records, baseline, scenario, _first_fault_s(raw)),
-        periods=_periods(orders, phases) if len(scenario.arrivals) > 1 else [],
-        limits_hit=hits_of(raw),
+        objective=evaluate_slo(scenario.objective, baseline, raw.lag, workload),
+        failures=count_failures(raw.records, _first_fault_s(raw)),
+        places=site_results(raw.records, baseline, scenario, _first_fault_s(raw)),
+        periods=_period_results(orders, phases) if len(scenario.arrivals) > 1 else [],
+        limits_hit=trial_limit_hits(raw),
         workload=workload,
-        combined=_combined(orders, scenario),
+        combined=_combined_result(orders, scenario),
     )
 
 
-def _combined(orders: Sequence[Record], scenario: Scenario) -> OperationResult | None:
+def _combined_result(
+    orders: Sequence[Record], scenario: Scenario
+) -> OperationResult | None:
     workload = scenario.workload
-    if len(workload.counted) < 2 or not has_counted(workload, scenario.operations):
+    if len(workload.counted) < 2 or not has_counted_operation(
+        workload, scenario.operations
+    ):
         return None
-    return _operation(f"all {terms_of(workload).many}", orders)
+    return _operation_result(f"all {workload_wording(workload).many}", orders)
 
 
-def _periods(orders: Sequence[Record], phases: Phases) -> list[Period]:
+def _period_results(orders: Sequence[Record], phases: Phases) -> list[PeriodResult]:
     """Divide the baseline's orders into as many periods as a day has hours."""
-    length_s = phases.baseline_s / HOURS
-    groups: list[list[Record]] = [[] for _ in range(HOURS)]
+    length_s = phases.baseline_s / HOURS_PER_DAY
+    groups: list[list[Record]] = [[] for _ in range(HOURS_PER_DAY)]
     for order in orders:
         hour = int((order.intended_ns / NS_PER_S - phases.warmup_s) / length_s)
-        groups[min(hour, HOURS - 1)].append(order)
+        groups[min(hour, HOURS_PER_DAY - 1)].append(order)
     periods = []
     for hour, group in enumerate(groups):
-        found = _operation("", group)
-        at_s, ms = phases.warmup_s + (hour + 0.5) * length_s, found.latency.quantiles_ms
-        periods.append(Period(at_s, found.ok / length_s, ms[0.5], ms[0.95]))
+        period_result = _operation_result("", group)
+        at_s, ms = (
+            phases.warmup_s + (hour + 0.5) * length_s,
+            period_result.latency.quantiles_ms,
+        )
+        periods.append(
+            PeriodResult(at_s, period_result.ok / length_s, ms[0.5], ms[0.95])
+        )
     return periods
 
 
-def in_phase(
+def records_in_phase(
     records: Sequence[Record], scenario: Scenario, phase: str
 ) -> Sequence[Record]:
     """Return the operations that were scheduled to start in `phase`, except those that
     were cancelled because the run was stopped.
     """
     phases = scenario.phases
-    return chosen(
+    return filter_records(
         records,
         lambda record: (
-            phases.of(record.intended_ns / NS_PER_S) == phase
-            and not record.is_cut_short
+            phases.phase_at(record.intended_ns / NS_PER_S) == phase
+            and not record.is_interrupted
         ),
     )
 
 
-def _is(operation: str, record: Record) -> bool:
+def _is_operation(operation: str, record: Record) -> bool:
     return record.operation == operation
 
 
 def _first_fault_s(raw: RawTrial) -> float | None:
     """Return the time of the first fault, or None if there was none."""
-    asked = [event["at_ns"] for event in raw.events if event["event"] == "asked"]
-    return min(asked) / NS_PER_S if asked else None
+    fault_times_ns = [
+        event["at_ns"] for event in raw.events if event["event"] == "asked"
+    ]
+    return min(fault_times_ns) / NS_PER_S if fault_times_ns else None
 
 
-def _operation(name: str, records: Sequence[Record]) -> OperationResult:
-    waited = chosen(records, lambda record: record.outcome != "failed")
+def _operation_result(name: str, records: Sequence[Record]) -> OperationResult:
+    waited = filter_records(records, lambda record: record.outcome != "failed")
     accepted = [
         record.accepted_ns - record.intended_ns
         for record in waited
         if record.accepted_ns is not None
     ]
-    return _result(
+    return _build_operation_result(
         name,
         (record.outcome for record in records),
         sum(len(record.attempts) > 1 for record in records),
         LatencyHistogram.of(record.latency_ns for record in waited),
         LatencyHistogram.of(record.service_ns for record in waited),
-        summarize(LatencyHistogram.of(accepted)) if accepted else None,
+        summarize_latency(LatencyHistogram.of(accepted)) if accepted else None,
     )
 
 
 @dataclass(slots=True)
-class _Visit:
+class _SessionTotals:
     """The running totals of one session, and the outcome of its last step."""
 
     waited_ns: int = 0
@@ -291,28 +315,30 @@ class _Visit:
         self.is_retried |= len(record.attempts) > 1
 
 
-def _journey(
+def _buyer_session_result(
     records: Sequence[Record], baseline: Sequence[Record], workload: WorkloadProfile
 ) -> OperationResult:
     """Summarize the total latency of each client session that placed an order, without
     think times. Only sessions whose first step is in `baseline` count.
     """
-    visits = {record.session: _Visit() for record in baseline if record.step == 0}
+    sessions = {
+        record.session: _SessionTotals() for record in baseline if record.step == 0
+    }
     for record in records:
-        if (visit := visits.get(record.session)) is not None:
-            visit.add(record, record.operation in workload.counted)
-    bought = [visit for visit in visits.values() if visit.is_buyer]
-    whole = [visit for visit in bought if not visit.has_failed]
-    return _result(
-        JOURNEY if workload.is_builtin else SESSION,
+        if (session := sessions.get(record.session)) is not None:
+            session.add(record, record.operation in workload.counted)
+    bought = [visit for visit in sessions.values() if visit.is_buyer]
+    successful = [visit for visit in bought if not visit.has_failed]
+    return _build_operation_result(
+        BUYER_SESSION_LABEL if workload.is_builtin else SESSION_LABEL,
         [visit.outcome for visit in bought],
         sum(visit.is_retried for visit in bought),
-        LatencyHistogram.of(visit.waited_ns for visit in whole),
-        LatencyHistogram.of(visit.served_ns for visit in whole),
+        LatencyHistogram.of(visit.waited_ns for visit in successful),
+        LatencyHistogram.of(visit.served_ns for visit in successful),
     )
 
 
-def _result(
+def _build_operation_result(
     name: str,
     outcomes: Iterable[str],
     retried: int,
@@ -320,12 +346,17 @@ def _result(
     served: LatencyHistogram,
     accepted: LatencySummary | None = None,
 ) -> OperationResult:
-    how = Counter(outcomes)
+    outcome_counts = Counter(outcomes)
     return OperationResult(
         name,
-        how.total(),
-        *(how["ok"], how["failed"], how["unknown"], retried),
-        *(summarize(waited), summarize(served), accepted, waited),
+        outcome_counts.total(),
+        *(
+            outcome_counts["ok"],
+            outcome_counts["failed"],
+            outcome_counts["unknown"],
+            retried,
+        ),
+        *(summarize_latency(waited), summarize_latency(served), accepted, waited),
     )
 
 
@@ -333,11 +364,15 @@ def _goodput_per_s(orders: Sequence[Record], phases: Phases) -> float:
     """Return the rate at which orders were acknowledged during the baseline."""
     start_ns = int(phases.warmup_s * NS_PER_S)
     end_ns = start_ns + int(phases.baseline_s * NS_PER_S)
-    done = sum(r.outcome == "ok" and start_ns <= r.final_ns < end_ns for r in orders)
-    return done / phases.baseline_s
+    completed = sum(
+        r.outcome == "ok" and start_ns <= r.final_ns < end_ns for r in orders
+    )
+    return completed / phases.baseline_s
 
 
-def _per_second(orders: Sequence[Record], scenario: Scenario) -> list[tuple[int, int]]:
+def _orders_by_second(
+    orders: Sequence[Record], scenario: Scenario
+) -> list[tuple[int, int]]:
     """Return (second, completed orders) for every second of the load."""
     counts = [0] * (int(scenario.phases.load_s) + 1)
     for record in orders:
@@ -348,7 +383,7 @@ def _per_second(orders: Sequence[Record], scenario: Scenario) -> list[tuple[int,
     return list(enumerate(counts))
 
 
-def _busiest_second(records: Sequence[Record]) -> float:
+def _peak_requests_per_s(records: Sequence[Record]) -> float:
     """Return the highest number of requests that started in any one second."""
     seconds = Counter(
         attempt.sent_ns // NS_PER_S for record in records for attempt in record.attempts
@@ -356,21 +391,23 @@ def _busiest_second(records: Sequence[Record]) -> float:
     return float(max(seconds.values(), default=0))
 
 
-def _share_ok(records: Sequence[Record]) -> float:
+def _success_rate(records: Sequence[Record]) -> float:
     return sum(r.outcome == "ok" for r in records) / len(records) if records else 0.0
 
 
-def _audit(
+def _audit_trial(
     raw: RawTrial, workload: WorkloadProfile
-) -> tuple[OrderVerdict | None, list[Check]]:
+) -> tuple[OrderVerdict | None, list[CheckResult]]:
     """Audit a trial's writes. A read-back that exists but was not made fails its check,
     unless the trial was interrupted or its fault was not healed.
     """
-    name = f"{terms_of(workload).many} read back" if workload.writes else "audit"
+    name = (
+        f"{workload_wording(workload).many} read back" if workload.writes else "audit"
+    )
     if reason := why_not_audited(workload):
-        return None, [Check(name, None, f"not audited: {reason}")]
+        return None, [CheckResult(name, None, f"not audited: {reason}")]
     if raw.audit is not None:
         return run_checks(raw.records, raw.audit, workload)
     reason = raw.record.audit_error or "no audit was kept"
-    is_excused = raw.record.interrupted_s is not None or raw.reasons(HEAL_FAILED)
-    return None, [Check(name, None if is_excused else False, reason)]
+    is_excused = raw.record.interrupted_s is not None or raw.event_reasons(HEAL_FAILED)
+    return None, [CheckResult(name, None if is_excused else False, reason)]

@@ -3,7 +3,7 @@
 By default, the load generator's p99 scheduling delay ("lag") must be within max(5 ms,
 10 % of the reported p99 latency). It may use at most 80 % of a core, and drop at most
 0.1 % of the sessions. A chain's block observer must keep up. A trial that fails a check
-(`Gate`) is INVALID: it is published with the reason, but is not compared.
+(`ValidityCheck`) is INVALID: it is published with the reason, but is not compared.
 
 Other programs on the machine add latency. Their effect appears as generator lag, and as
 CPU time that neither the target nor the generator used.
@@ -15,21 +15,21 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any
 
-from chandlery.bench.analysis.cost import used
+from chandlery.bench.analysis.cost import usage_between
 from chandlery.bench.analysis.objective import (
     was_unsent,
 )
-from chandlery.bench.analysis.resources import baseline_edges
+from chandlery.bench.analysis.resources import baseline_boundary_samples
 from chandlery.bench.analysis.statistics import (
     rank_quantile_ms,
 )
 from chandlery.bench.results.folder import HEAL_FAILED, INJECT_FAILED
-from chandlery.bench.results.history import RawTrial, chosen
+from chandlery.bench.results.history import RawTrial, filter_records
 from chandlery.bench.results.samples import NS_PER_S, Record
 from chandlery.bench.workload.scenario import (
     Objective,
     Phases,
-    Validity,
+    ValidityLimits,
 )
 from chandlery.bench.workload.schedule import shard_of
 
@@ -40,7 +40,7 @@ UNSENT_SHARE_MAX = 0.01
 
 
 @dataclass(frozen=True, slots=True)
-class Gate:
+class ValidityCheck:
     """One validity check of a trial: a measured value and its allowed maximum."""
 
     name: str
@@ -51,7 +51,7 @@ class Gate:
     """A description that replaces the generated `sentence`, if set."""
 
     @property
-    def holds(self) -> bool:
+    def passes(self) -> bool:
         """True if the measured value is allowed."""
         return self.found <= self.allowed
 
@@ -60,16 +60,16 @@ class Gate:
         """A one-line description of the check's result."""
         if self.words:
             return self.words
-        relation = "within" if self.holds else "ABOVE"
+        relation = "within" if self.passes else "ABOVE"
         return (
             f"{self.name} {self.found:.3g} {self.unit}, {relation} the allowed "
             f"{self.allowed:.3g} {self.unit}"
         )
 
 
-def gates(
-    raw: RawTrial, measured: Sequence[Record], phases: Phases, limits: Validity
-) -> list[Gate]:
+def validity_checks(
+    raw: RawTrial, measured: Sequence[Record], phases: Phases, limits: ValidityLimits
+) -> list[ValidityCheck]:
     """Return the checks that decide whether a trial's measurement is valid.
 
     The load generator's lag is the larger of two delays: how late operations started,
@@ -82,34 +82,38 @@ def gates(
         (rank_quantile_ms(values, 0.99) or 0.0 for values in by_operation.values()),
         default=0.0,
     )
-    seconds = [line for line in raw.lag if _is_baseline(line["second"], phases)]
+    seconds = [line for line in raw.lag if _is_baseline_second(line["second"], phases)]
     loads = raw.record.loads
     count = len(loads)
     lag_ms = max(_lag_p99_ms(measured, seconds, own, count) for own in range(count))
     # After a stall, one sample can cover more than a second, so cap CPU use at one
     # core.
     cpu_shares = (min(1.0, line["generator_cpu_ms"] / 1000) for line in seconds)
-    special = _disturbances(raw)
+    special = _disturbance_checks(raw)
     unsent_max = min(limits.dropped_share, UNSENT_SHARE_MAX)
-    after = chosen(raw.records, lambda r: r.intended_ns >= phases.fault_at_s * NS_PER_S)
+    after = filter_records(
+        raw.records, lambda r: r.intended_ns >= phases.fault_at_s * NS_PER_S
+    )
     parts = (measured, after) if phases.after_fault_s else (measured,)
     if unsent := max(sum(map(was_unsent, part)) / max(len(part), 1) for part in parts):
-        special.append(Gate("operations not sent", unsent, unsent_max, "of all"))
+        special.append(
+            ValidityCheck("operations not sent", unsent, unsent_max, "of all")
+        )
     return [
         *special,
-        Gate(
+        ValidityCheck(
             "generator lag p99",
             lag_ms,
             max(limits.lag_p99_ms, limits.lag_share_of_p99 * reported_p99_ms),
             "ms",
         ),
-        Gate(
+        ValidityCheck(
             "generator CPU",
             max(cpu_shares, default=0.0),
             limits.generator_cpu_share,
             "of a core",
         ),
-        Gate(
+        ValidityCheck(
             "dropped arrivals",
             max(load.dropped_share for load in loads),
             unsent_max,
@@ -118,33 +122,37 @@ def gates(
     ]
 
 
-def _disturbances(raw: RawTrial) -> list[Gate]:
+def _disturbance_checks(raw: RawTrial) -> list[ValidityCheck]:
     """Return the extra validity checks of a trial in which a fault's command failed, a
     user injected faults manually, or the load was interrupted.
     """
     special = []
-    if failed := raw.reasons(INJECT_FAILED) + raw.reasons(HEAL_FAILED):
+    if failed := raw.event_reasons(INJECT_FAILED) + raw.event_reasons(HEAL_FAILED):
         special.append(
-            Gate("failed commands", len(failed), 0, "times", "; ".join(failed))
+            ValidityCheck("failed commands", len(failed), 0, "times", "; ".join(failed))
         )
     if (silence_s := raw.record.host_silence_s) is not None:
-        special.append(Gate("silence of a host", silence_s, HOST_SILENCE_S_MAX, "s"))
+        special.append(
+            ValidityCheck("silence of a host", silence_s, HOST_SILENCE_S_MAX, "s")
+        )
     if raw.by_hand:
-        special.append(Gate("parts touched by hand", raw.by_hand, 0, "times"))
+        special.append(ValidityCheck("parts touched by hand", raw.by_hand, 0, "times"))
     if (end_s := raw.record.interrupted_s) is not None:
-        words = f"interrupted after {end_s:.0f} s of load: the trial is incomplete"
-        special.append(Gate("interruptions", 1, 0, "times", words))
+        description = (
+            f"interrupted after {end_s:.0f} s of load: the trial is incomplete"
+        )
+        special.append(ValidityCheck("interruptions", 1, 0, "times", description))
     return special
 
 
-OBSERVER_LAG = "block observer lag p90"
+OBSERVER_LAG_CHECK = "block observer lag p90"
 OBSERVER_SHARE_OF_SLO = 0.5
 OBSERVER_SHARE_OF_P95 = 0.25
 
 
-def observer_gates(
+def observer_lag_checks(
     raw: RawTrial, orders: Sequence[Record], objective: Objective
-) -> list[Gate]:
+) -> list[ValidityCheck]:
     """Return the check that a chain's client read the blocks in time, if it has one.
 
     The lag is the time from a block's announcement until the client had its receipts.
@@ -166,41 +174,54 @@ def observer_gates(
         OBSERVER_SHARE_OF_SLO * objective.order_latency_ms,
         OBSERVER_SHARE_OF_P95 * p95_ms,
     )
-    words = (
+    description = (
         f"the benchmark's block observer fell behind by {lag_ms:,.0f} ms (p90), so "
         "latencies and timeouts are not the target's; the node may lack "
         "eth_getBlockReceipts or limit the request rate"
     )
-    return [Gate(OBSERVER_LAG, lag_ms, allowed_ms, "ms", words * (lag_ms > allowed_ms))]
+    return [
+        ValidityCheck(
+            OBSERVER_LAG_CHECK,
+            lag_ms,
+            allowed_ms,
+            "ms",
+            description * (lag_ms > allowed_ms),
+        )
+    ]
 
 
 def _lag_p99_ms(
-    measured: Sequence[Record], seconds: list[dict[str, Any]], own: int, count: int
+    measured: Sequence[Record],
+    seconds: list[dict[str, Any]],
+    generator: int,
+    count: int,
 ) -> float:
     """Return one load generator's p99 lag. This is the larger of the p99 delay in
     starting operations and the p99 delay in waking a sleeping task.
     """
-    mine = [r.lag_ns for r in measured if shard_of(r.customer, count) == own]
+    generator_lags_ns = [
+        r.lag_ns for r in measured if shard_of(r.customer, count) == generator
+    ]
     woken_us = [
         lag
         for line in seconds
-        if line.get("generator", 0) == own
+        if line.get("generator", 0) == generator
         for lag in line["lags_us"]
     ]
     return max(
-        rank_quantile_ms(mine, 0.99) or 0.0,
+        rank_quantile_ms(generator_lags_ns, 0.99) or 0.0,
         rank_quantile_ms([lag * 1000 for lag in woken_us], 0.99) or 0.0,
     )
 
 
-def _is_baseline(second: int, phases: Phases) -> bool:
+def _is_baseline_second(second: int, phases: Phases) -> bool:
     end_s = phases.warmup_s + phases.baseline_s
     return phases.warmup_s <= second and second + 1 <= end_s
 
 
 # The default limits on the load generator's lag and CPU use. They are used to detect a
 # busy machine, even if the scenario sets other limits.
-USUAL = Validity(
+DEFAULT_VALIDITY = ValidityLimits(
     lag_p99_ms=5.0,
     lag_share_of_p99=0.1,
     generator_cpu_share=0.8,
@@ -208,11 +229,11 @@ USUAL = Validity(
     reruns_max=0,
 )
 # Other programs count as interference if they use at least this fraction of all cores.
-OTHERS_SHARE = 0.2
+OTHER_PROGRAMS_CPU_SHARE = 0.2
 
 
 @dataclass(frozen=True, slots=True)
-class Busy:
+class MachineLoad:
     """How busy the machine was during a trial.
 
     The `*_cores` fields are the average cores used by the target, by other programs and
@@ -223,7 +244,7 @@ class Busy:
     cores: int | None
     target_cores: float | None
     other_cores: float | None
-    late: tuple[Gate, ...]
+    late: tuple[ValidityCheck, ...]
     generator_cores: float | None = None
     full_after_fault_s: int = 0
     """Number of seconds, after the first fault, in which a load generator exceeded its
@@ -239,25 +260,34 @@ class Busy:
         return sum(filter(None, used)) / self.cores if self.cores else None
 
     @property
-    def has_others(self) -> bool:
-        """True if other programs used at least OTHERS_SHARE of the machine's cores."""
+    def has_competing_load(self) -> bool:
+        """True if other programs used at least OTHER_PROGRAMS_CPU_SHARE of the
+        machine's cores.
+        """
         if self.cores is None or self.other_cores is None:
             return False
         return (
-            max(self.other_cores / self.cores, self.busiest_host_share) >= OTHERS_SHARE
+            max(self.other_cores / self.cores, self.busiest_host_share)
+            >= OTHER_PROGRAMS_CPU_SHARE
         )
 
     @property
     def is_busy(self) -> bool:
         """True if other programs or an overloaded generator may have skewed results."""
-        return self.has_others or bool(self.late)
+        return self.has_competing_load or bool(self.late)
 
 
-def busy_of(raw: RawTrial, measured: Sequence[Record], phases: Phases) -> Busy:
+def measure_machine_load(
+    raw: RawTrial, measured: Sequence[Record], phases: Phases
+) -> MachineLoad:
     """Return how busy the machine was in a trial. `measured` holds the operations of
     the measured phase before any fault.
     """
-    missed = [g for g in gates(raw, measured, phases, USUAL) if not g.holds]
+    missed = [
+        g
+        for g in validity_checks(raw, measured, phases, DEFAULT_VALIDITY)
+        if not g.passes
+    ]
     # An interruption or a failed command does not indicate a busy machine. Only those
     # validity checks have a non-empty `words` field.
     late = tuple(gate for gate in missed if not gate.words)
@@ -265,14 +295,14 @@ def busy_of(raw: RawTrial, measured: Sequence[Record], phases: Phases) -> Busy:
         line["second"]
         for line in raw.lag
         if phases.fault_at_s <= line["second"] < phases.load_s
-        if line["generator_cpu_ms"] > 1000 * USUAL.generator_cpu_share
+        if line["generator_cpu_ms"] > 1000 * DEFAULT_VALIDITY.generator_cpu_share
     }
-    edges = baseline_edges(raw)
+    edges = baseline_boundary_samples(raw)
     if edges is None or any("machine" not in edge for edge in edges):
-        return Busy(None, None, None, late, None, len(full))
+        return MachineLoad(None, None, None, late, None, len(full))
     first, last = edges
     seconds = (last["at_ns"] - first["at_ns"]) / 1e9
-    target_s = sum(usage.cpu_s for usage in used(first, last).values())
+    target_s = sum(usage.cpu_s for usage in usage_between(first, last).values())
     start_s, end_s = phases.warmup_s, phases.warmup_s + phases.baseline_s
     generator_s = sum(
         line["generator_cpu_ms"] / 1000
@@ -281,7 +311,7 @@ def busy_of(raw: RawTrial, measured: Sequence[Record], phases: Phases) -> Busy:
     )
     all_s = last["machine"]["cpu_s"] - first["machine"]["cpu_s"]
     others = zip(*(edge["machine"].get("others_s", ()) for edge in edges), strict=True)
-    return Busy(
+    return MachineLoad(
         last["machine"]["cores"],
         target_s / seconds,
         max(0.0, all_s - target_s - generator_s) / seconds,

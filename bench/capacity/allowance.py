@@ -2,7 +2,7 @@
 
     allowance = plan_allowance(servers=7)
     with CpuLimiter(allowance) as limiter:
-        with limiter.limited({"db1": pids, "app1": other_pids}):
+        with limiter.limiting({"db1": pids, "app1": other_pids}):
             ...  # the load
 
 On one machine, the servers of a large setup would compete for the cores that a small
@@ -24,43 +24,43 @@ from chandlery.bench.capacity.quota import (
     find_hierarchy,
     prepare_quota,
 )
-from chandlery.bench.results.allowance import AFFINITY, QUOTA, Allowance
+from chandlery.bench.results.allowance import AFFINITY, QUOTA, CpuAllowance
 from chandlery.bench.results.machine import usable_cores
-from chandlery.common.processes.meter import read_table
+from chandlery.common.processes.meter import read_process_table
 
-TOPOLOGY = Path("/sys/devices/system/cpu")
+CPU_TOPOLOGY_DIR = Path("/sys/devices/system/cpu")
 GENERATOR_SHARE = 0.25
 """The fraction of the machine that quotas leave to the load generator."""
-STEP_CORES = 0.05
+QUOTA_STEP_CORES = 0.05
 """Quotas are rounded down to a multiple of this, so that similar runs agree."""
 CORES_MIN = 0.1
 """The smallest automatic quota. Below it, health checks would use most of a server."""
 
-Processes = Mapping[str, Collection[int]]
+PidsByServer = Mapping[str, Collection[int]]
 """The process ids of each server, by name. Their descendants belong to them too."""
 
 
-def plan_allowance(servers: int, cores: float | None = None) -> Allowance:
+def plan_allowance(servers: int, cores: float | None = None) -> CpuAllowance:
     """Choose the allowance for a run whose largest target has `servers` servers of the
     standard size. `cores` is the allowance that the scenario asks for, if any.
     """
     if not hasattr(os, "sched_setaffinity"):
-        return Allowance(reason="limiting a server's CPU needs Linux")
-    machine, whole = machine_cores(), cores or 1.0
+        return CpuAllowance(reason="limiting a server's CPU needs Linux")
+    machine, server_cores = machine_cores(), cores or 1.0
     if cores and cores > machine:
-        return Allowance(reason=f"server_cores is above this machine's {machine:g}")
-    spare = min(len(physical_cores()), machine) - servers * whole
-    if float(whole).is_integer() and spare >= 1:
-        return Allowance(AFFINITY, whole, spare, "")
+        return CpuAllowance(reason=f"server_cores is above this machine's {machine:g}")
+    spare = min(len(physical_cores()), machine) - servers * server_cores
+    if float(server_cores).is_integer() and spare >= 1:
+        return CpuAllowance(AFFINITY, server_cores, spare, "")
     fair = machine * (1 - GENERATOR_SHARE) / servers
-    steps = math.floor(round(fair / STEP_CORES, 6))
-    cores = cores or min(1.0, max(CORES_MIN, round(steps * STEP_CORES, 2)))
+    steps = math.floor(round(fair / QUOTA_STEP_CORES, 6))
+    cores = cores or min(1.0, max(CORES_MIN, round(steps * QUOTA_STEP_CORES, 2)))
     try:
         prepare_quota(cores)
     except QuotaUnavailable as unavailable:
-        needed = math.ceil(servers * whole + 1)
-        return Allowance(reason=f"{unavailable}, and affinity needs {needed} cores")
-    return Allowance(QUOTA, cores, max(0.0, round(machine - servers * cores, 2)), "")
+        needed = math.ceil(servers * server_cores + 1)
+        return CpuAllowance(reason=f"{unavailable}, and affinity needs {needed} cores")
+    return CpuAllowance(QUOTA, cores, max(0.0, round(machine - servers * cores, 2)), "")
 
 
 def machine_cores() -> float:
@@ -87,7 +87,9 @@ def physical_cores() -> list[int]:
 def _threads_by_core() -> list[list[int]]:
     threads: dict[str, list[int]] = {}
     for number in sorted(usable_cores()):
-        siblings = TOPOLOGY / f"cpu{number}" / "topology" / "thread_siblings_list"
+        siblings = (
+            CPU_TOPOLOGY_DIR / f"cpu{number}" / "topology" / "thread_siblings_list"
+        )
         core = siblings.read_text() if siblings.exists() else str(number)
         threads.setdefault(core, []).append(number)
     return list(threads.values())
@@ -98,7 +100,7 @@ class CpuLimiter:
     these servers, as a multiple of the standard size.
     """
 
-    def __init__(self, allowance: Allowance, size: int = 1) -> None:
+    def __init__(self, allowance: CpuAllowance, size: int = 1) -> None:
         self.cores = allowance.cores * size
         self._method = allowance.method
         self._groups: QuotaGroups | None = None
@@ -113,51 +115,51 @@ class CpuLimiter:
         self._stack.close()
 
     @contextmanager
-    def limited(self, servers: Processes) -> Iterator[None]:
+    def limiting(self, servers: PidsByServer) -> Iterator[None]:
         """Limit the servers while the `with` block runs. Raises OSError."""
         with ExitStack() as undo:
             if (groups := self._groups) is None:
-                self._pin(servers, undo)
+                self._pin_to_cores(servers, undo)
             else:
                 for name, pids in servers.items():
-                    for found in _generations(pids):
-                        groups.add(name, found)
+                    for generation in _process_generations(pids):
+                        groups.add(name, generation)
                     undo.callback(groups.limit, name, None)
                     groups.limit(name, self.cores)
             yield
 
-    def _pin(self, servers: Processes, undo: ExitStack) -> None:
+    def _pin_to_cores(self, servers: PidsByServer, undo: ExitStack) -> None:
         """Give each server its own cores, and the rest to the benchmark itself."""
         cores, each = physical_cores(), int(self.cores)
-        ours, usable = [os.getpid()], sorted(usable_cores())
-        undo.callback(_set_affinity, ours, usable)
+        benchmark_pids, usable = [os.getpid()], sorted(usable_cores())
+        undo.callback(_set_affinity, benchmark_pids, usable)
         spare = _threads_by_core()[len(servers) * each :]
-        _set_affinity(ours, [thread for core in spare for thread in core])
+        _set_affinity(benchmark_pids, [thread for core in spare for thread in core])
         for number, pids in enumerate(servers.values()):
             undo.callback(_set_affinity, pids, usable)
             _set_affinity(pids, cores[number * each : (number + 1) * each])
 
 
-def _generations(roots: Collection[int]) -> Iterator[set[int]]:
+def _process_generations(roots: Collection[int]) -> Iterator[set[int]]:
     """Yield processes and their descendants, and then those forked meanwhile."""
-    seen: set[int] = set()
+    seen_pids: set[int] = set()
     while True:
         children: dict[int, list[int]] = {}
-        for pid, stat in read_table().items():
+        for pid, stat in read_process_table().items():
             children.setdefault(stat.parent, []).append(pid)
         tree = list(roots)
         for pid in tree:  # The list grows during the iteration.
             tree += children.pop(pid, ())
-        found = set(tree)
-        if found <= seen:
+        current_pids = set(tree)
+        if current_pids <= seen_pids:
             return
-        yield found - seen
-        seen |= found
+        yield current_pids - seen_pids
+        seen_pids |= current_pids
 
 
 def _set_affinity(roots: Collection[int], cores: Sequence[int]) -> None:
     """Restrict every thread of the processes and their descendants to `cores`."""
-    for pids in _generations(roots):
+    for pids in _process_generations(roots):
         for pid in pids:
             with suppress(FileNotFoundError):  # The process has exited.
                 for thread in os.listdir(f"/proc/{pid}/task"):

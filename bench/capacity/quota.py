@@ -25,20 +25,20 @@ from typing import Self
 
 from chandlery.bench.errors import BenchError
 
-PROC = Path("/proc")
-SYSTEMD_RUNS = Path("/run/systemd/system")
+PROC_DIR = Path("/proc")
+SYSTEMD_RUNTIME_DIR = Path("/run/systemd/system")
 """This directory exists if the system was booted with systemd (sd_booted(3))."""
 PERIOD_US = 20_000
 """The quota is renewed this often. A throttled server waits for the next period, so the
 kernel's default of 100 ms would add noticeably to its latency.
 """
-V1_QUOTA, V1_PERIOD = "cpu.cfs_quota_us", "cpu.cfs_period_us"
-PREFIX = "chandlery-cpu-"
+V1_QUOTA_FILE, V1_PERIOD_FILE = "cpu.cfs_quota_us", "cpu.cfs_period_us"
+CGROUP_PREFIX = "chandlery-cpu-"
 SCOPE_TIMEOUT_S = 5.0
 POLL_S = 0.05
 # Waits until its standard input closes, which also happens if the benchmark is killed.
 # It then removes the groups as soon as their processes have exited.
-CLEANER = """
+CLEANUP_SCRIPT = """
 read -r _
 for attempt in $(seq 600); do
     rmdir "$0"/*/ "$0" 2>/dev/null
@@ -53,7 +53,7 @@ class QuotaUnavailable(BenchError):
 
 
 @dataclass(frozen=True, slots=True)
-class Hierarchy:
+class CgroupHierarchy:
     """The mounted cgroup tree that has the CPU controller.
 
     `root` is the cgroup path that is mounted at `mount`.
@@ -65,7 +65,7 @@ class Hierarchy:
 
     def cgroup_of(self, pid: int) -> Path:
         """Return the directory of a process's cgroup. Raises OSError."""
-        for line in (PROC / str(pid) / "cgroup").read_text().splitlines():
+        for line in (PROC_DIR / str(pid) / "cgroup").read_text().splitlines():
             number, controllers, path = line.split(":", 2)
             if number == "0" if self.is_v2 else "cpu" in controllers.split(","):
                 return self.mount / os.path.relpath(path, self.root)
@@ -73,10 +73,14 @@ class Hierarchy:
 
     def ancestors(self) -> Iterator[Path]:
         """Yield this process's cgroup, and then each cgroup above it."""
-        own = self.cgroup_of(os.getpid())
-        return (one for one in (own, *own.parents) if one.is_relative_to(self.mount))
+        own_cgroup = self.cgroup_of(os.getpid())
+        return (
+            one
+            for one in (own_cgroup, *own_cgroup.parents)
+            if one.is_relative_to(self.mount)
+        )
 
-    def parent(self) -> Path | None:
+    def writable_parent(self) -> Path | None:
         """Return the nearest cgroup in which this process may create CPU cgroups."""
         for folder in self.ancestors():
             control = folder / "cgroup.subtree_control"
@@ -89,7 +93,7 @@ class Hierarchy:
         """Return the CPU quota that limits this process, as a container's does."""
         limits = []
         for folder in self.ancestors():
-            names = ["cpu.max"] if self.is_v2 else [V1_QUOTA, V1_PERIOD]
+            names = ["cpu.max"] if self.is_v2 else [V1_QUOTA_FILE, V1_PERIOD_FILE]
             with suppress(FileNotFoundError):  # The root cgroup has no such file.
                 text = " ".join((folder / name).read_text() for name in names)
                 quota, period = text.split()
@@ -98,21 +102,21 @@ class Hierarchy:
         return min(limits, default=None)
 
 
-def find_hierarchy() -> Hierarchy:
+def find_hierarchy() -> CgroupHierarchy:
     """Return the cgroup tree with the CPU controller, or raise QuotaUnavailable."""
     try:
-        lines = (PROC / "self" / "mountinfo").read_text().splitlines()
+        lines = (PROC_DIR / "self" / "mountinfo").read_text().splitlines()
     except OSError:
         raise QuotaUnavailable("this system has no cgroups") from None
     unified = None
     for line in lines:
-        mounted, _, described = line.partition(" - ")
+        mounted, _, fs_fields = line.partition(" - ")
         root, mount = mounted.split()[3:5]
-        kind, *_, options = described.split()
+        kind, *_, options = fs_fields.split()
         if kind == "cgroup" and "cpu" in options.split(","):
-            return Hierarchy(Path(mount), root, is_v2=False)
+            return CgroupHierarchy(Path(mount), root, is_v2=False)
         if kind == "cgroup2":
-            unified = unified or Hierarchy(Path(mount), root, is_v2=True)
+            unified = unified or CgroupHierarchy(Path(mount), root, is_v2=True)
     if unified is None:
         raise QuotaUnavailable("no cgroup file system is mounted")
     return unified
@@ -123,19 +127,19 @@ class QuotaGroups:
     to the cgroups that they came from, and removes the groups.
     """
 
-    def __init__(self, hierarchy: Hierarchy) -> None:
+    def __init__(self, hierarchy: CgroupHierarchy) -> None:
         self._hierarchy = hierarchy
-        self._origins: dict[str, Path] = {}
+        self._original_cgroups: dict[str, Path] = {}
 
     def __enter__(self) -> Self:
-        parent = self._hierarchy.parent()
+        parent = self._hierarchy.writable_parent()
         if parent is None and os.geteuid() == 0:  # This is usual in a container.
             raise QuotaUnavailable("no writable cgroup has the CPU controller enabled")
         if parent is None:
             raise QuotaUnavailable("a CPU quota needs root or systemd's delegation")
-        self.folder = parent / f"{PREFIX}{secrets.token_hex(4)}"
+        self.folder = parent / f"{CGROUP_PREFIX}{secrets.token_hex(4)}"
         self._cleaner = subprocess.Popen(
-            ["sh", "-c", CLEANER, self.folder],
+            ["sh", "-c", CLEANUP_SCRIPT, self.folder],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
@@ -152,11 +156,11 @@ class QuotaGroups:
 
     def __exit__(self, *_: object) -> None:
         try:
-            for name, origin in self._origins.items():
+            for name, origin in self._original_cgroups.items():
                 self.limit(name, None)
                 # A process may fork while the others are being moved.
                 while pids := set(self.members(name)):
-                    _move(pids, origin)
+                    _move_to_cgroup(pids, origin)
                     if pids == set(self.members(name)):
                         break  # They are exiting, and can no longer be moved.
         finally:
@@ -176,8 +180,8 @@ class QuotaGroups:
         group.mkdir(exist_ok=True)
         for pid in set(pids).difference(self.members(name)):
             with suppress(FileNotFoundError, ProcessLookupError):  # It has exited.
-                self._origins.setdefault(name, self._hierarchy.cgroup_of(pid))
-                _move([pid], group)
+                self._original_cgroups.setdefault(name, self._hierarchy.cgroup_of(pid))
+                _move_to_cgroup([pid], group)
 
     def limit(self, name: str, cores: float | None) -> None:
         """Limit a group to this many cores. None removes the limit."""
@@ -186,11 +190,11 @@ class QuotaGroups:
         if self._hierarchy.is_v2:
             (group / "cpu.max").write_text(f"{quota_us or 'max'} {PERIOD_US}")
         else:
-            (group / V1_PERIOD).write_text(str(PERIOD_US))
-            (group / V1_QUOTA).write_text(str(quota_us or -1))
+            (group / V1_PERIOD_FILE).write_text(str(PERIOD_US))
+            (group / V1_QUOTA_FILE).write_text(str(quota_us or -1))
 
 
-def _move(pids: Iterable[int], group: Path) -> None:
+def _move_to_cgroup(pids: Iterable[int], group: Path) -> None:
     for pid in pids:
         with suppress(ProcessLookupError):
             (group / "cgroup.procs").write_text(str(pid))
@@ -202,7 +206,7 @@ def prepare_quota(cores: float) -> None:
     """
     hierarchy = find_hierarchy()
     try:
-        if hierarchy.is_v2 and hierarchy.parent() is None:
+        if hierarchy.is_v2 and hierarchy.writable_parent() is None:
             _enter_delegated_scope(hierarchy)
         with (
             subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child,
@@ -214,16 +218,19 @@ def prepare_quota(cores: float) -> None:
         raise QuotaUnavailable(f"a CPU quota cannot be set: {error.strerror}") from None
 
 
-def _enter_delegated_scope(hierarchy: Hierarchy) -> None:
+def _enter_delegated_scope(hierarchy: CgroupHierarchy) -> None:
     """Ask systemd for a delegated scope that holds this process, as `systemd-run
     --scope` does. systemd removes it when its last process exits. Root may need one
     too, because systemd enables the CPU controller only for units that use it.
     """
     # A container may reach its host's systemd, to which our id names another process.
-    if not SYSTEMD_RUNS.is_dir() or shutil.which("busctl") is None:
+    if not SYSTEMD_RUNTIME_DIR.is_dir() or shutil.which("busctl") is None:
         return
     bus = "--system" if os.geteuid() == 0 else "--user"
-    name, manager = f"{PREFIX}{secrets.token_hex(4)}.scope", "org.freedesktop.systemd1"
+    name, manager = (
+        f"{CGROUP_PREFIX}{secrets.token_hex(4)}.scope",
+        "org.freedesktop.systemd1",
+    )
     call = [manager, "/org/freedesktop/systemd1", f"{manager}.Manager"]
     call += ["StartTransientUnit", "ssa(sv)a(sa(sv))", name, "fail", "2"]
     call += ["PIDs", "au", "1", str(os.getpid()), "Delegate", "b", "true", "0"]
@@ -239,5 +246,5 @@ def _enter_delegated_scope(hierarchy: Hierarchy) -> None:
         raise QuotaUnavailable("systemd does not delegate the CPU controller")
     # A cgroup can pass a controller on only while it has no processes of its own.
     (leaf := scope / "benchmark").mkdir()
-    _move([os.getpid()], leaf)
+    _move_to_cgroup([os.getpid()], leaf)
     (scope / "cgroup.subtree_control").write_text("+cpu")

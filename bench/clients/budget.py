@@ -4,13 +4,13 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from chandlery.bench.clients.funds import modest_fees
+from chandlery.bench.clients.funds import low_priority_fees
 from chandlery.bench.clients.transactions import GAS_MARGIN
 from chandlery.bench.clients.wallets import TRANSFER_GAS, Fees
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.schedule import expected_sessions
 
-DEVIATIONS = 4
+ARRIVAL_MARGIN_SIGMAS = 4
 """Arrivals are random, so their number is taken this many standard deviations above its
 mean.
 """
@@ -18,7 +18,7 @@ ASSUMED_DEPLOY_GAS, ASSUMED_WRITE_GAS = 5_000_000, 200_000
 
 
 @dataclass(frozen=True, slots=True)
-class Cost:
+class WriteCost:
     """What one write needs: its gas limit, the wei that it sends, and the gas limit for
     taking that money back.
     """
@@ -29,31 +29,31 @@ class Cost:
 
     def wei(self, fees: Fees) -> int:
         """Return the most that the write and the release can cost."""
-        release = self.release_gas * modest_fees(fees).max_fee
+        release = self.release_gas * low_priority_fees(fees).max_fee
         return self.value + self.gas * fees.max_fee + release
 
 
 @dataclass(frozen=True, slots=True)
-class Costs:
+class WorkloadCosts:
     """What a workload needs for its deployment, per user, and per write by name."""
 
     deploy_gas: int
-    user: Cost
-    writes: Mapping[str, Cost]
+    user: WriteCost
+    writes: Mapping[str, WriteCost]
 
 
-def assumed_costs(scenario: Scenario | None) -> Costs:
+def assumed_costs(scenario: Scenario | None) -> WorkloadCosts:
     """Return typical costs for a user's workload, whose gas is only known once its
     contract is deployed. The real amounts are checked again before users are funded.
     """
     writes = scenario.workload.writes if scenario else ()
     if not writes:
-        return Costs(0, Cost(0), {})
-    cost = Cost(ASSUMED_WRITE_GAS)
-    return Costs(ASSUMED_DEPLOY_GAS, cost, dict.fromkeys(writes, cost))
+        return WorkloadCosts(0, WriteCost(0), {})
+    cost = WriteCost(ASSUMED_WRITE_GAS)
+    return WorkloadCosts(ASSUMED_DEPLOY_GAS, cost, dict.fromkeys(writes, cost))
 
 
-def load_wei(scenario: Scenario, costs: Costs, fees: Fees) -> int:
+def required_load_wei(scenario: Scenario, costs: WorkloadCosts, fees: Fees) -> int:
     """Return the wei that a trial's users need at most, including their funding."""
     if not costs.writes:
         return 0
@@ -62,7 +62,7 @@ def load_wei(scenario: Scenario, costs: Costs, fees: Fees) -> int:
     weights = sum(kind.weight for kind in scenario.sessions)
     for kind in scenario.sessions:
         mean = expected_sessions(scenario) * kind.weight / weights
-        sessions = math.ceil(mean + DEVIATIONS * math.sqrt(mean))
+        sessions = math.ceil(mean + ARRIVAL_MARGIN_SIGMAS * math.sqrt(mean))
         writes = (costs.writes[step] for step in kind.steps if step in costs.writes)
         wei += sessions * sum(cost.wei(fees) for cost in writes)
     return wei

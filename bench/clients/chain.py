@@ -21,28 +21,34 @@ from typing import Any
 
 import psutil
 
-from chandlery.bench.clients.failover import Health
-from chandlery.bench.clients.funds import Funds
+from chandlery.bench.clients.failover import HealthChecker
+from chandlery.bench.clients.funds import FundingAccounts
 from chandlery.bench.clients.http import RequestFailed
-from chandlery.bench.clients.interface import Answer, Operation, RequestError
-from chandlery.bench.clients.nodes import BATCH_MAX, Nodes, RpcRefusal
+from chandlery.bench.clients.interface import AttemptResult, Operation, RequestError
+from chandlery.bench.clients.nodes import BATCH_CALLS_MAX, NodeClient, RpcRefusal
 from chandlery.bench.clients.transactions import (
     DUPLICATE_ERRORS,
     PERMANENT_ERRORS,
-    USED_NONCE,
-    says,
+    USED_NONCE_ERRORS,
+    contains_any,
 )
-from chandlery.bench.clients.wallets import Account, Fees, MakeCall, Signed, Wallets
-from chandlery.bench.clients.watcher import FinalTransaction, Watcher
+from chandlery.bench.clients.wallets import (
+    Account,
+    CallFactory,
+    Fees,
+    SignedTransaction,
+    Wallets,
+)
+from chandlery.bench.clients.watcher import BlockWatcher, FinalTransaction
 from chandlery.bench.results.samples import Outcome
 from chandlery.bench.workload.declared import Limits
 from chandlery.common.documents import read_json
 
-GATEWAY = "gateway.json"
-PERIOD_S = 1.0
+GATEWAY_FILE = "gateway.json"
+SAMPLE_INTERVAL_S = 1.0
 
 # The JSON-RPC method and parameters of a read.
-View = tuple[str, tuple[Any, ...]]
+ViewCall = tuple[str, tuple[Any, ...]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +66,7 @@ class Gateway:
 
 def read_gateway(folder: Path) -> Gateway | None:
     """Return the verifying proxy described in `folder`/gateway.json, or None."""
-    path = folder / GATEWAY
+    path = folder / GATEWAY_FILE
     return Gateway(**read_json(path)) if path.exists() else None
 
 
@@ -75,7 +81,7 @@ class GatewayMeter:
     def open(self) -> None:
         """Start sampling CPU time, if the target uses a verifying proxy."""
         if self._gateway is not None:
-            self._task = asyncio.create_task(self._sample(self._gateway.pid))
+            self._task = asyncio.create_task(self._sample_cpu(self._gateway.pid))
 
     async def close(self) -> None:
         """Stop sampling."""
@@ -83,14 +89,14 @@ class GatewayMeter:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
 
-    async def _sample(self, pid: int) -> None:
+    async def _sample_cpu(self, pid: int) -> None:
         with suppress(psutil.Error):  # the gateway is remote or has exited
             process = psutil.Process(pid)
             while True:
                 spent = process.cpu_times()
                 line = {"verifying_cpu_s": spent.user + spent.system}
                 self.samples.append({"at_ns": time.monotonic_ns(), **line})
-                await asyncio.sleep(PERIOD_S)
+                await asyncio.sleep(SAMPLE_INTERVAL_S)
 
 
 class ChainClient:
@@ -108,80 +114,87 @@ class ChainClient:
         followers: Collection[str] = (),
     ) -> None:
         """`followers` names those of the `components` that do not validate."""
-        self._asks_first = asks_first
-        direct = Nodes(urls, client, limits)
+        self._prefers_first_node = asks_first
+        direct = NodeClient(urls, client, limits)
         # Customers' requests go through the verifying proxy, if there is one. Setup and
         # the audit always query every node directly.
-        self.every = direct.patient()
-        self._nodes = direct if gateway is None else Nodes([gateway.url], client)
+        self.all_nodes = direct.waiting_out_limits()
+        self._nodes = direct if gateway is None else NodeClient([gateway.url], client)
         self._has_gateway = gateway is not None
-        self._groups: tuple[list[int], ...] = ()
+        self._node_groups: tuple[list[int], ...] = ()
         self._readers = self._writers = self._nodes
         if followers and gateway is None:
             reading = [n for n, name in enumerate(components) if name in followers]
             writing = [n for n in range(len(urls)) if n not in reading]
-            self._groups = reading, writing
+            self._node_groups = reading, writing
             self._readers, self._writers = (
-                direct.among(*self._groups),
-                direct.among(writing),
+                direct.with_node_groups(*self._node_groups),
+                direct.with_node_groups(writing),
             )
-        self._written_in: dict[int, int] = {}
+        self._last_write_block: dict[int, int] = {}
         """The block of each customer's last acknowledged write."""
-        self._hits: list[dict[str, Any]] | None = None
+        self._load_limit_hits: list[dict[str, Any]] | None = None
         self.reads = "node" if gateway is None else "proof"
-        self._verifying = GatewayMeter(gateway)
+        self._gateway_meter = GatewayMeter(gateway)
         self.components = list(components)
         # Use a separate connection pool for fetching blocks and receipts, so that these
         # requests do not queue behind customers' requests under overload.
-        self._followed = self._nodes.apart().patient(is_measured=True)
-        self.watcher = Watcher(self._followed)
-        self._health = Health(self._followed)
-        self.funds = Funds(self.every, self.watcher, funders)
+        self._watched_nodes = self._nodes.with_own_pool().waiting_out_limits(
+            is_measured=True
+        )
+        self.watcher = BlockWatcher(self._watched_nodes)
+        self._health_checker = HealthChecker(self._watched_nodes)
+        self.funds = FundingAccounts(self.all_nodes, self.watcher, funders)
         self.wallets = Wallets((), Fees(0, 0, None))
         """The accounts of this client's users, which are set before the load."""
 
     async def open(self) -> None:
         """Connect to the nodes and start watching for new blocks."""
-        await self.every.open()
+        await self.all_nodes.open()
         if self._has_gateway:
             await self._nodes.open()
-        await self._followed.open()
-        self._verifying.open()
+        await self._watched_nodes.open()
+        self._gateway_meter.open()
         await self.watcher.open()
-        self._health.open()
+        self._health_checker.open()
 
     async def close(self) -> None:
         """Close connections."""
-        await self._health.close()
+        await self._health_checker.close()
         await self.watcher.close()
-        await self._verifying.close()
-        await self._followed.close()
+        await self._gateway_meter.close()
+        await self._watched_nodes.close()
         if self._has_gateway:
             await self._nodes.close()
-        await self.every.close()
+        await self.all_nodes.close()
 
-    def forget_setup(self) -> None:
+    def discard_setup_observations(self) -> None:
         """Discard the blocks and the hits of limits that precede the load."""
         self.watcher.reset()
-        self._nodes.hits.take()
-        self._hits = None
+        self._nodes.limit_hits.drain()
+        self._load_limit_hits = None
 
-    def hits_of_load(self) -> list[dict[str, Any]]:
+    def load_limit_counts(self) -> list[dict[str, Any]]:
         """Return the limits that the load hit. The first call ends the counting."""
-        if self._hits is None:
-            self._hits = self._nodes.hits.take()
-        return self._hits
+        if self._load_limit_hits is None:
+            self._load_limit_hits = self._nodes.limit_hits.drain()
+        return self._load_limit_hits
 
     def observations(self) -> list[dict[str, Any]]:
         """Return the blocks seen during the load, the number of transactions that had
         to be signed again, CPU samples of the verifying proxy, and the limits hit.
         """
-        anew = {"signed_anew": self.wallets.signed_anew}
-        spent = self._verifying.samples
-        return [*self.watcher.observations(), anew, *spent, *self.hits_of_load()]
+        resigned = {"signed_anew": self.wallets.resigned_count}
+        spent = self._gateway_meter.samples
+        return [
+            *self.watcher.observations(),
+            resigned,
+            *spent,
+            *self.load_limit_counts(),
+        ]
 
     async def read(
-        self, operation: Operation, calls: Sequence[View], is_own: bool = True
+        self, operation: Operation, calls: Sequence[ViewCall], is_own: bool = True
     ) -> list[Any]:
         """Send reads to one node, in one request if it allows that, and return their
         results or refusals. With `is_own`, the node has the customer's writes. Raises
@@ -191,27 +204,29 @@ class ChainClient:
         nodes = self._readers_for(customer) if is_own else self._readers
         send = partial(self._nodes.batch, calls=calls)
         try:
-            return await nodes.attempt(self._home(customer), operation.attempt, send)
+            return await nodes.attempt(
+                self._preferred_node(customer), operation.attempt, send
+            )
         except RequestFailed as broken:
             raise RequestError(broken.answer(is_write=False)) from None
 
-    def _home(self, customer: int) -> int:
-        return 0 if self._asks_first else customer
+    def _preferred_node(self, customer: int) -> int:
+        return 0 if self._prefers_first_node else customer
 
-    def _readers_for(self, customer: int) -> Nodes:
+    def _readers_for(self, customer: int) -> NodeClient:
         """Return the nodes whose response to a read includes the customer's writes."""
-        if not self._groups:
+        if not self._node_groups:
             return self._readers
-        needed = self._written_in.get(customer, -1)
-        reached = self.watcher.reached
+        needed = self._last_write_block.get(customer, -1)
+        reached = self.watcher.node_heights
         if min(reached) >= needed:
             return self._readers
-        return self._nodes.among(
-            *([n for n in group if reached[n] >= needed] for group in self._groups)
+        return self._nodes.with_node_groups(
+            *([n for n in group if reached[n] >= needed] for group in self._node_groups)
         )
 
     async def transact(
-        self, operation: Operation, slot: int, make_call: MakeCall
+        self, operation: Operation, slot: int, make_call: CallFactory
     ) -> FinalTransaction:
         """Send a transaction and wait for its final block, or raise RequestError. The
         caller cancels this at the attempt's timeout.
@@ -223,7 +238,7 @@ class ChainClient:
         send = partial(self._transact, operation, slot, make_call)
         try:
             result = await self._writers.attempt(
-                self._home(session.customer), operation.attempt, send
+                self._preferred_node(session.customer), operation.attempt, send
             )
         except RequestFailed as broken:
             result = broken.answer(is_write=True)
@@ -232,19 +247,19 @@ class ChainClient:
         # No node accepted this transaction, but it may still execute. If the customer
         # has a transaction with a higher nonce, the client resends this one to fill the
         # nonce gap.
-        if self.wallets.is_waited_for(session, slot):
+        if self.wallets.is_awaiting_receipt(session, slot):
             result = replace(result, outcome=Outcome.UNKNOWN)
         raise RequestError(result)
 
     async def _transact(
-        self, operation: Operation, slot: int, make_call: MakeCall, node: int
-    ) -> FinalTransaction | Answer:
+        self, operation: Operation, slot: int, make_call: CallFactory, node: int
+    ) -> FinalTransaction | AttemptResult:
         wallets, session = self.wallets, operation.session
         signed = wallets.transaction(session, slot, make_call)
-        future = self.watcher.expect(signed.digest)
+        future = self.watcher.expect_receipt(signed.digest)
         with wallets.attempt(signed):
             if not future.done():
-                earlier = self._missing_at(node, session.customer, signed.nonce)
+                earlier = self._unsent_to_node(node, session.customer, signed.nonce)
                 refused = await self._send(node, [*earlier, signed])
                 if refused is not None and not future.done():
                     return refused
@@ -253,30 +268,34 @@ class ChainClient:
             # Shield the future from this attempt's timeout, because the next attempt
             # awaits it too.
             final = await asyncio.shield(future)
-        self._resolve(session.customer, signed)
-        before = self._written_in.get(session.customer, -1)
-        self._written_in[session.customer] = max(before, final.block)
+        self._mark_resolved(session.customer, signed)
+        before = self._last_write_block.get(session.customer, -1)
+        self._last_write_block[session.customer] = max(before, final.block)
         return final
 
-    def _resolve(self, customer: int, signed: Signed) -> None:
-        if (oldest := self.wallets.resolved(customer, signed)) is not None:
-            self.watcher.forget(oldest)
+    def _mark_resolved(self, customer: int, signed: SignedTransaction) -> None:
+        if (oldest := self.wallets.mark_resolved(customer, signed)) is not None:
+            self.watcher.forget_receipt(oldest)
 
-    def _missing_at(self, node: int, customer: int, nonce: int) -> list[Signed]:
+    def _unsent_to_node(
+        self, node: int, customer: int, nonce: int
+    ) -> list[SignedTransaction]:
         """Return the customer's pending transactions that `node` has not accepted yet.
 
         Only nonces below `nonce` are included. The result is truncated to fit into one
         JSON-RPC batch.
         """
         missing = []
-        for earlier in self.wallets.rebroadcast(customer, nonce, node):
-            if self.watcher.expect(earlier.digest).done():
-                self._resolve(customer, earlier)
+        for earlier in self.wallets.pending_to_resend(customer, nonce, node):
+            if self.watcher.expect_receipt(earlier.digest).done():
+                self._mark_resolved(customer, earlier)
             else:
                 missing.append(earlier)
-        return missing[: BATCH_MAX - 1]
+        return missing[: BATCH_CALLS_MAX - 1]
 
-    async def _send(self, node: int, transactions: list[Signed]) -> Answer | None:
+    async def _send(
+        self, node: int, transactions: list[SignedTransaction]
+    ) -> AttemptResult | None:
         """Send a customer's transactions to a node in one request, to save round trips.
 
         The last item of `transactions` belongs to the current operation; the others
@@ -289,17 +308,25 @@ class ChainClient:
         except (asyncio.CancelledError, RequestFailed) as broken:
             if not isinstance(broken, RequestFailed) or broken.sent:
                 for signed in transactions:
-                    wallets.sent(signed)
+                    wallets.mark_sent(signed)
             raise
-        for signed, words in zip(transactions, refusals, strict=True):
-            if words is None or says(words, DUPLICATE_ERRORS + USED_NONCE):
-                wallets.sent(signed, node)
-        if (words := refusals[-1]) is None or says(words, DUPLICATE_ERRORS):
+        for signed, refusal_text in zip(transactions, refusals, strict=True):
+            if refusal_text is None or contains_any(
+                refusal_text, DUPLICATE_ERRORS + USED_NONCE_ERRORS
+            ):
+                wallets.mark_sent(signed, node)
+        if (refusal_text := refusals[-1]) is None or contains_any(
+            refusal_text, DUPLICATE_ERRORS
+        ):
             return None
-        if says(words, USED_NONCE):
+        if contains_any(refusal_text, USED_NONCE_ERRORS):
             with suppress(RequestFailed, RpcRefusal):
-                if await self.watcher.look_up(node, transactions[-1].digest):
+                if await self.watcher.look_up_receipt(node, transactions[-1].digest):
                     return None
-            return Answer(Outcome.UNKNOWN, retryable=True, error=words[:120])
-        is_hopeless = says(words, PERMANENT_ERRORS)
-        return Answer(Outcome.FAILED, retryable=not is_hopeless, error=words[:120])
+            return AttemptResult(
+                Outcome.UNKNOWN, retryable=True, error=refusal_text[:120]
+            )
+        is_hopeless = contains_any(refusal_text, PERMANENT_ERRORS)
+        return AttemptResult(
+            Outcome.FAILED, retryable=not is_hopeless, error=refusal_text[:120]
+        )

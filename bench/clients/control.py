@@ -6,8 +6,8 @@ primary database, which can change at any time. The primary is found by asking t
 Patroni agents: only the agent that holds the leader lease responds with 200 on
 `/primary`. The agents' addresses are in the target's admin.json.
 
-Trials store samples of all counters, and `analysis.cost.used` computes the resource use
-between two samples.
+Trials store samples of all counters, and `analysis.cost.usage_between` computes the
+resource use between two samples.
 """
 
 import asyncio
@@ -22,10 +22,10 @@ import psutil
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.machine import usable_cores
-from chandlery.common.documents import Unreadable, read_json
+from chandlery.common.documents import UnreadableInputError, read_json
 from chandlery.common.processes import children as errors
 from chandlery.common.processes import control
-from chandlery.common.processes.control import ComponentState, component_state
+from chandlery.common.processes.control import ComponentState, parse_component_state
 
 __all__ = ["ComponentState", "Control", "ControlError"]
 
@@ -45,39 +45,40 @@ class Control(control.Control):
             raise ControlError(str(error)) from None
 
 
-FINISH_S = 0.1
+LOOKUP_GRACE_S = 0.1
 """Seconds that other nodes get to respond once the primary is found."""
-ASK_TIMEOUT_S = 2.0
+QUERY_TIMEOUT_S = 2.0
 
-Locate = Callable[[str], Awaitable[str | None]]
+RoleLocator = Callable[[str], Awaitable[str | None]]
 """A function that returns the component that currently holds a role such as "primary",
 or None.
 """
 
 
-def primary_locator(folder: Path) -> Locate | None:
+def primary_locator(folder: Path) -> RoleLocator | None:
     """Return a function that finds the current primary database, or None if the target
     has no database cluster.
     """
     try:
         agents = read_json(folder / "admin.json").get("agents")
-    except (Unreadable, AttributeError):
+    except (UnreadableInputError, AttributeError):
         return None
     if not agents:
         return None
 
     async def locate(role: str) -> str | None:
-        return await _primary(agents) if role == "primary" else None
+        return await _find_primary(agents) if role == "primary" else None
 
     return locate
 
 
-async def _primary(agents: dict[str, str]) -> str | None:
-    timeout = aiohttp.ClientTimeout(total=ASK_TIMEOUT_S)
+async def _find_primary(agents: dict[str, str]) -> str | None:
+    timeout = aiohttp.ClientTimeout(total=QUERY_TIMEOUT_S)
     async with aiohttp.ClientSession(timeout=timeout) as session:
         # Ask all nodes concurrently, so that a silent one does not delay the result.
         checks = [
-            asyncio.create_task(_if_primary(session, *one)) for one in agents.items()
+            asyncio.create_task(_name_if_primary(session, *one))
+            for one in agents.items()
         ]
         try:
             for check in asyncio.as_completed(checks):
@@ -86,14 +87,14 @@ async def _primary(agents: dict[str, str]) -> str | None:
         finally:
             # Patroni logs a traceback for a request that is cut off, so let the nodes
             # that are up finish.
-            await asyncio.wait(checks, timeout=FINISH_S)
+            await asyncio.wait(checks, timeout=LOOKUP_GRACE_S)
             for task in checks:
                 task.cancel()
             await asyncio.gather(*checks, return_exceptions=True)
     return None
 
 
-async def _if_primary(
+async def _name_if_primary(
     session: aiohttp.ClientSession, name: str, url: str
 ) -> str | None:
     """Return `name` if the Patroni at `url` runs the primary."""
@@ -104,7 +105,7 @@ async def _if_primary(
         return None
 
 
-async def sample(
+async def sample_resources(
     control: Control, **counters: Callable[[], Mapping[str, int]]
 ) -> dict[str, Any]:
     """Return each component's cumulative resource use, including exited processes.
@@ -114,7 +115,7 @@ async def sample(
     """
     answer = await control.request("list", sampled=True)
     rows = answer.get("components", [])
-    components = [row | asdict(component_state(row)) for row in rows]
+    components = [row | asdict(parse_component_state(row)) for row in rows]
     for counter, read in counters.items():
         counted = read()
         for component in components:
@@ -122,7 +123,7 @@ async def sample(
     return {
         "components": components,
         # The control socket of a target on a cluster reports the CPU use of its hosts.
-        "machine": answer.get("machine") or machine_use(),
+        "machine": answer.get("machine") or machine_cpu_use(),
         "at_ns": monotonic_ns(),
     }
 
@@ -131,7 +132,7 @@ _MACHINE_CORES = usable_cores()
 """Read once, because a load sweep may later restrict this process to a few cores."""
 
 
-def machine_use() -> dict[str, float]:
+def machine_cpu_use() -> dict[str, float]:
     """Return the number of usable cores and the CPU seconds that all programs have used
     on them. Time stolen by a hypervisor counts as used.
     """

@@ -9,8 +9,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from decimal import Decimal
 from pathlib import Path
 
-from chandlery.bench.clients.interface import Progress
-from chandlery.bench.clients.nodes import Nodes, RpcRefusal
+from chandlery.bench.clients.interface import ProgressCallback
+from chandlery.bench.clients.nodes import NodeClient, RpcRefusal
 from chandlery.bench.clients.transactions import (
     FEE_HEADROOM,
     GAS_MARGIN,
@@ -18,15 +18,15 @@ from chandlery.bench.clients.transactions import (
     nonces_of,
     send_transactions,
 )
-from chandlery.bench.clients.wallets import TRANSFER_GAS, Account, Call, Fees
-from chandlery.bench.clients.watcher import Watcher
-from chandlery.bench.errors import BenchError, reading
+from chandlery.bench.clients.wallets import TRANSFER_GAS, Account, Fees, TransactionCall
+from chandlery.bench.clients.watcher import BlockWatcher
+from chandlery.bench.errors import BenchError, converting_read_errors
 from chandlery.common.documents import read_json
 
-FUNDS = "funds.json"
-MODEST_HEADROOM = 2
+FUNDS_FILE = "funds.json"
+LOW_PRIORITY_FEE_FACTOR = 2
 """The fee limit of transactions outside the load, as a multiple of the gas price."""
-HOW_TO_AFFORD = (
+LOW_FUNDS_HINT = (
     "Add funds, lower the scenario's customers or arrival rate, or name a file of "
     'funded accounts with --accounts: [{"private_key": "0x.."}, ..]'
 )
@@ -36,10 +36,10 @@ def account_seed(folder: Path) -> str | None:
     """Return the secret seed of the users' accounts on a chain that belongs to somebody
     else, or None on a chain that the benchmark started.
     """
-    if not (folder / FUNDS).is_file():
+    if not (folder / FUNDS_FILE).is_file():
         return None
-    with reading():
-        return str(read_json(folder / FUNDS)["seed"])
+    with converting_read_errors():
+        return str(read_json(folder / FUNDS_FILE)["seed"])
 
 
 def ether(wei: int) -> str:
@@ -49,16 +49,20 @@ def ether(wei: int) -> str:
     return f"{digits.rstrip('0').rstrip('.')} ether"
 
 
-def modest_fees(fees: Fees) -> Fees:
+def low_priority_fees(fees: Fees) -> Fees:
     """Convert the fee limits of the load to those of transactions that can wait."""
     if fees.priority_fee is None:
         return fees
-    most = fees.max_fee // FEE_HEADROOM * MODEST_HEADROOM
+    most = fees.max_fee // FEE_HEADROOM * LOW_PRIORITY_FEE_FACTOR
     return Fees(fees.chain_id, most, min(fees.priority_fee, most))
 
 
-async def read_numbers(
-    nodes: Nodes, node: int, method: str, addresses: Sequence[str], tag: str = "latest"
+async def read_account_values(
+    nodes: NodeClient,
+    node: int,
+    method: str,
+    addresses: Sequence[str],
+    tag: str = "latest",
 ) -> list[int]:
     """Return each address's balance or nonce, depending on `method`."""
     results = await nodes.batch(node, [(method, (one, tag)) for one in addresses])
@@ -71,24 +75,24 @@ async def read_numbers(
 
 
 async def balances_of(
-    nodes: Nodes, addresses: Sequence[str], node: int = 0
+    nodes: NodeClient, addresses: Sequence[str], node: int = 0
 ) -> list[int]:
     """Return the balance of each address in wei."""
-    return await read_numbers(nodes, node, "eth_getBalance", addresses)
+    return await read_account_values(nodes, node, "eth_getBalance", addresses)
 
 
-class Funds:
+class FundingAccounts:
     """The funded accounts from which users get their money."""
 
     def __init__(
-        self, nodes: Nodes, watcher: Watcher, funders: Sequence[Account]
+        self, nodes: NodeClient, watcher: BlockWatcher, funders: Sequence[Account]
     ) -> None:
         self._nodes = nodes
         self._watcher = watcher
         self._funders = list({one.address: one for one in funders}.values())
 
-    async def provide(
-        self, needs: Mapping[Account, int], fees: Fees, progress: Progress
+    async def top_up(
+        self, needs: Mapping[Account, int], fees: Fees, progress: ProgressCallback
     ) -> None:
         """Top each account up to the wei that it needs, from the funders in turn. If
         they cannot afford all of it, nothing is sent and BenchError is raised.
@@ -108,12 +112,12 @@ class Funds:
         if any(budgets):
             # Some chains charge more than TRANSFER_GAS for a transfer to a new account.
             richest = funders[budgets.index(max(budgets))]
-            first = Call(next(iter(missing)), 1, b"", gas)
+            first = TransactionCall(next(iter(missing)), 1, b"", gas)
             gas = int(GAS_MARGIN * await estimate_gas(nodes, richest, first))
-        shares = list(_allocate(missing, budgets, gas * fees.max_fee))
+        shares = list(_allocate_transfers(missing, budgets, gas * fees.max_fee))
         nonces, transfers = await nonces_of(nodes, funders), []
         for funder, address, wei in shares:
-            call = Call(address, wei, b"", gas)
+            call = TransactionCall(address, wei, b"", gas)
             transfers.append(funders[funder].sign(fees, nonces[funder], call))
             nonces[funder] += 1
         await send_transactions(
@@ -121,26 +125,28 @@ class Funds:
         )
 
 
-def _allocate(
+def _allocate_transfers(
     missing: Mapping[bytes, int], budgets: Sequence[int], fee: int
 ) -> Iterator[tuple[int, bytes, int]]:
     """Yield the funder's index, the recipient and the wei of each transfer. Funders
     take turns, and one that runs out leaves the rest of a transfer to the next.
     """
-    turns = deque((n, budget) for n, budget in enumerate(budgets) if budget > fee)
+    funder_queue = deque(
+        (n, budget) for n, budget in enumerate(budgets) if budget > fee
+    )
     for address, wei in missing.items():
-        left = wei
-        while left and turns:
-            funder, budget = turns.popleft()
-            share = min(left, budget - fee)
+        remaining_wei = wei
+        while remaining_wei and funder_queue:
+            funder, budget = funder_queue.popleft()
+            share = min(remaining_wei, budget - fee)
             yield funder, address, share
-            left, budget = left - share, budget - share - fee
+            remaining_wei, budget = remaining_wei - share, budget - share - fee
             if budget > fee:
-                turns.append((funder, budget))
-        if left:
+                funder_queue.append((funder, budget))
+        if remaining_wei:
             # Splitting a transfer costs another fee, at most once per funder.
             needed = sum(missing.values()) + fee * (len(missing) + len(budgets) - 1)
             raise BenchError(
                 f"the planned transactions need up to {ether(needed)}, and the funded "
-                f"accounts hold {ether(sum(budgets))}. {HOW_TO_AFFORD}"
+                f"accounts hold {ether(sum(budgets))}. {LOW_FUNDS_HINT}"
             )

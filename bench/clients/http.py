@@ -21,7 +21,7 @@ from urllib.parse import unquote, urlsplit
 import aiohttp
 import orjson
 
-from chandlery.bench.clients.interface import Answer
+from chandlery.bench.clients.interface import AttemptResult
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import Outcome
 from chandlery.common.http_connection import (
@@ -30,20 +30,20 @@ from chandlery.common.http_connection import (
     ConnectionLost,
     Response,
 )
-from chandlery.common.rpc_limits import retry_after_s
-from chandlery.common.showing import shown_text, shown_url
+from chandlery.common.rpc_limits import parse_retry_after_s
+from chandlery.common.showing import redact_url, redact_urls_in_text
 
 CONNECTIONS_MAX = 512
 LIFO_AFTER_S = 0.5
 # Maximum length of an error text. TLS errors are long and give their reason at the end.
 ERROR_TEXT_MAX = 240
-KEPT_S = 30.0
-REPEATABLE = {"GET", "HEAD", "PUT", "DELETE", "OPTIONS"}
-NOT_IN_A_TARGET = re.compile(r"[^\x21-\x7e]")
+KEEP_ALIVE_S = 30.0
+IDEMPOTENT_METHODS = {"GET", "HEAD", "PUT", "DELETE", "OPTIONS"}
+INVALID_TARGET_CHARACTER = re.compile(r"[^\x21-\x7e]")
 
 
 @dataclass(frozen=True, slots=True)
-class Reply:
+class JsonResponse:
     """A complete HTTP response; `body` is None if it was not JSON."""
 
     status: int
@@ -55,8 +55,8 @@ class Reply:
         """The `Retry-After` seconds of a 429 or 503 response, or None."""
         if self.status not in (429, 503):
             return None
-        told = {name.lower(): value for name, value in self.headers.items()}
-        return retry_after_s(told.get("retry-after", ""))
+        lowered_headers = {name.lower(): value for name, value in self.headers.items()}
+        return parse_retry_after_s(lowered_headers.get("retry-after", ""))
 
     @property
     def reason(self) -> str:
@@ -74,15 +74,15 @@ class RequestFailed(BenchError):
     """
 
     def __init__(self, error: BaseException, sent: bool) -> None:
-        told = shown_text(f"{type(error).__name__}: {error}")
-        super().__init__(told[:ERROR_TEXT_MAX])
+        message = redact_urls_in_text(f"{type(error).__name__}: {error}")
+        super().__init__(message[:ERROR_TEXT_MAX])
         self.sent = sent
 
-    def answer(self, is_write: bool) -> Answer:
+    def answer(self, is_write: bool) -> AttemptResult:
         """Return the outcome of an attempt that failed with this error."""
         unknown = self.sent and is_write
         outcome = Outcome.UNKNOWN if unknown else Outcome.FAILED
-        return Answer(outcome, retryable=True, error=str(self))
+        return AttemptResult(outcome, retryable=True, error=str(self))
 
 
 class Transport(Protocol):
@@ -97,7 +97,7 @@ class Transport(Protocol):
         """Close all connections."""
 
 
-class Aiohttp:
+class AiohttpTransport:
     """The default HTTP transport, based on aiohttp."""
 
     def __init__(self) -> None:
@@ -115,7 +115,7 @@ class Aiohttp:
             async with self._session.request(
                 method, url, data=data, headers=headers
             ) as response:
-                raw = await _whole_body(response)
+                raw = await _read_limited_body(response)
         except aiohttp.ClientConnectorError as error:
             raise RequestFailed(error, sent=False) from None
         except (aiohttp.ClientError, OSError) as error:
@@ -127,10 +127,10 @@ class Aiohttp:
         await self._session.close()
 
 
-async def _whole_body(response: aiohttp.ClientResponse) -> bytes | None:
+async def _read_limited_body(response: aiohttp.ClientResponse) -> bytes | None:
     """Read a response body. Stop and return None if it exceeds the size limit."""
     length = response.content_length
-    if length is not None and length <= BODY_BYTES_MAX and not _is_packed(response):
+    if length is not None and length <= BODY_BYTES_MAX and not _is_compressed(response):
         return await response.read()
     pieces, size = [], 0
     async for piece in response.content.iter_any():
@@ -142,7 +142,7 @@ async def _whole_body(response: aiohttp.ClientResponse) -> bytes | None:
     return b"".join(pieces)
 
 
-def _is_packed(response: aiohttp.ClientResponse) -> bool:
+def _is_compressed(response: aiohttp.ClientResponse) -> bool:
     return "Content-Encoding" in response.headers
 
 
@@ -160,7 +160,7 @@ class Origin:
     head: str
 
 
-class Httptools:
+class HttptoolsTransport:
     """An HTTP transport with keep-alive connections, based on httptools (llhttp). It
     behaves like aiohttp, but uses half the CPU time.
 
@@ -170,7 +170,7 @@ class Httptools:
     """
 
     def __init__(self) -> None:
-        self._kept: dict[Origin, list[Connection]] = {}
+        self._idle_connections: dict[Origin, list[Connection]] = {}
         self._in_use: set[Connection] = set()
         self._is_closed = False
         self._tls = ssl.create_default_context()
@@ -180,8 +180,8 @@ class Httptools:
     ) -> Response:
         """Send one request and return its response."""
         try:
-            origin, target = split(url)
-            request = encode(method, target, origin, headers, data)
+            origin, target = split_url(url)
+            request = encode_request(method, target, origin, headers, data)
             return await self._exchange(method, origin, request)
         except NotConnected as error:
             raise RequestFailed(error, sent=False) from None
@@ -189,46 +189,46 @@ class Httptools:
             raise RequestFailed(error, sent=True) from None
 
     async def _exchange(self, method: str, origin: Origin, request: bytes) -> Response:
-        kept = self._take(origin)
-        if kept is not None:
+        idle_connection = self._take_idle_connection(origin)
+        if idle_connection is not None:
             try:
-                return await self._on(kept, origin, request)
+                return await self._exchange_on(idle_connection, origin, request)
             except ConnectionLost as lost:
-                if lost.begun or method not in REPEATABLE:
+                if lost.begun or method not in IDEMPOTENT_METHODS:
                     raise
-        return await self._on(await self._connect(origin), origin, request)
+        return await self._exchange_on(await self._connect(origin), origin, request)
 
     async def close(self) -> None:
         """Close every connection; requests in progress fail with ConnectionLost."""
         self._is_closed = True
-        for connections in self._kept.values():
+        for connections in self._idle_connections.values():
             for connection in connections:
                 connection.close()
-        self._kept.clear()
+        self._idle_connections.clear()
         for connection in list(self._in_use):
             connection.close()
         await asyncio.sleep(0)  # lets the loop close the sockets
 
-    async def _on(
+    async def _exchange_on(
         self, connection: Connection, origin: Origin, request: bytes
     ) -> Response:
         self._in_use.add(connection)
         try:
-            whole = await connection.exchange(request)
+            response = await connection.exchange(request)
         finally:
             self._in_use.discard(connection)
         if connection.may_be_kept:
             connection.idle_since_s = time.monotonic()
-            self._kept.setdefault(origin, []).append(connection)
-        return whole
+            self._idle_connections.setdefault(origin, []).append(connection)
+        return response
 
-    def _take(self, origin: Origin) -> Connection | None:
+    def _take_idle_connection(self, origin: Origin) -> Connection | None:
         """Take the most recently used open connection from the pool, if any."""
-        connections = self._kept.get(origin, [])
+        connections = self._idle_connections.get(origin, [])
         while connections:
             connection = connections.pop()
             idle_s = time.monotonic() - connection.idle_since_s
-            if connection.may_be_kept and idle_s < KEPT_S:
+            if connection.may_be_kept and idle_s < KEEP_ALIVE_S:
                 return connection
             connection.close()
         return None
@@ -251,21 +251,21 @@ class Httptools:
 
 
 @lru_cache(maxsize=64)
-def split(url: str) -> tuple[Origin, str]:
+def split_url(url: str) -> tuple[Origin, str]:
     """Split a URL into origin and request target, or raise NotConnected."""
     slash = url.find("/", len("https://"))
     base, target = (url, "/") if slash < 0 else (url[:slash], url[slash:])
-    if NOT_IN_A_TARGET.search(target):
-        raise NotConnected(f"{shown_url(base)}: a path must be percent-encoded")
-    return _origin(base), target
+    if INVALID_TARGET_CHARACTER.search(target):
+        raise NotConnected(f"{redact_url(base)}: a path must be percent-encoded")
+    return _parse_origin(base), target
 
 
 @lru_cache(maxsize=1024)
-def _origin(base: str) -> Origin:
+def _parse_origin(base: str) -> Origin:
     parts = urlsplit(base)
     secure = parts.scheme == "https"
     if parts.hostname is None or parts.scheme not in ("http", "https"):
-        raise NotConnected(f"{shown_url(base)} is not an http:// or https:// URL")
+        raise NotConnected(f"{redact_url(base)} is not an http:// or https:// URL")
     where = parts.netloc.rpartition("@")[2]
     head = (
         f"Host: {where}\r\nAccept: */*\r\nAccept-Encoding: gzip, deflate\r\n"
@@ -277,7 +277,7 @@ def _origin(base: str) -> Origin:
     return Origin(parts.hostname, parts.port or (443 if secure else 80), secure, head)
 
 
-def encode(
+def encode_request(
     method: str,
     target: str,
     origin: Origin,
@@ -297,8 +297,8 @@ def encode(
 
 
 TRANSPORTS: dict[str, Callable[[], Transport]] = {
-    "aiohttp": Aiohttp,
-    "httptools": Httptools,
+    "aiohttp": AiohttpTransport,
+    "httptools": HttptoolsTransport,
 }
 
 
@@ -316,26 +316,26 @@ class ConnectionLimit:
     """
 
     def __init__(self) -> None:
-        self._free = CONNECTIONS_MAX
-        self._writes: OrderedDict[asyncio.Future[None], float] = OrderedDict()
-        self._reads: OrderedDict[asyncio.Future[None], float] = OrderedDict()
+        self._free_slots = CONNECTIONS_MAX
+        self._waiting_writes: OrderedDict[asyncio.Future[None], float] = OrderedDict()
+        self._waiting_reads: OrderedDict[asyncio.Future[None], float] = OrderedDict()
         """The waiting requests, each with the time at which it was queued."""
 
     async def acquire(self, is_write: bool = False) -> None:
         """Wait until a request may be sent; `release` must follow."""
-        if self._free:
-            self._free -= 1
+        if self._free_slots:
+            self._free_slots -= 1
             return
-        turn = asyncio.get_running_loop().create_future()
-        line = self._writes if is_write else self._reads
-        line[turn] = time.monotonic()
+        waiter = asyncio.get_running_loop().create_future()
+        line = self._waiting_writes if is_write else self._waiting_reads
+        line[waiter] = time.monotonic()
         try:
-            await turn
+            await waiter
         except asyncio.CancelledError:
-            line.pop(turn, None)
+            line.pop(waiter, None)
             # This request may have been granted a connection slot just before it was
             # cancelled. If so, release the slot.
-            if not turn.cancelled():
+            if not waiter.cancelled():
                 self.release()
             raise
 
@@ -343,13 +343,13 @@ class ConnectionLimit:
         """Give a finished request's connection slot to the next waiting request, or
         free the slot if no request is waiting.
         """
-        while line := self._writes or self._reads:
+        while line := self._waiting_writes or self._waiting_reads:
             waited_s = time.monotonic() - next(iter(line.values()))
-            turn, _ = line.popitem(last=waited_s > LIFO_AFTER_S)
-            if not turn.cancelled():
-                turn.set_result(None)
+            waiter, _ = line.popitem(last=waited_s > LIFO_AFTER_S)
+            if not waiter.cancelled():
+                waiter.set_result(None)
                 return
-        self._free += 1
+        self._free_slots += 1
 
 
 class HttpClient:
@@ -388,7 +388,7 @@ class HttpClient:
         headers: Mapping[str, str] | None = None,
         is_write: bool = False,
         expected_key: bytes = b"",
-    ) -> Reply:
+    ) -> JsonResponse:
         """Send one request. Raises RequestFailed if no complete response arrives.
 
         `expected_key` is a quoted JSON key, for callers that need only know that a
@@ -407,12 +407,16 @@ class HttpClient:
         try:
             if transport is not self._transport:
                 raise RequestFailed(NotConnected("the client was closed"), sent=False)
-            status, told, raw = await transport.exchange(method, url, all_headers, data)
+            status, response_headers, raw = await transport.exchange(
+                method, url, all_headers, data
+            )
         finally:
             self._limit.release()
         if expected_key and status < 300:
-            return Reply(status, {} if _has_key(raw, expected_key) else None, told)
-        return Reply(status, _json(raw), told)
+            return JsonResponse(
+                status, {} if _has_key(raw, expected_key) else None, response_headers
+            )
+        return JsonResponse(status, _parse_json(raw), response_headers)
 
 
 def _has_key(raw: bytes | None, key: bytes) -> bool:
@@ -420,7 +424,7 @@ def _has_key(raw: bytes | None, key: bytes) -> bool:
     return text[:1] == b"{" and text[-1:] == b"}" and key in text
 
 
-def _json(raw: bytes | None) -> Any:
+def _parse_json(raw: bytes | None) -> Any:
     if not raw:
         return None
     try:

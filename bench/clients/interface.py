@@ -17,7 +17,7 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import Audit, Outcome
 from chandlery.bench.workload.schedule import Session, Step
 
-Progress = Callable[[str], None]
+ProgressCallback = Callable[[str], None]
 
 
 @dataclass(slots=True)
@@ -42,7 +42,7 @@ class Operation:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class AttemptResult:
     """The result of one attempt at an operation.
 
     `retryable` says whether retrying with the same idempotency key could succeed.
@@ -58,7 +58,7 @@ class Answer:
     final_ns: int | None = None
 
 
-SERVED = Answer(Outcome.OK)
+EMPTY_SUCCESS = AttemptResult(Outcome.OK)
 """The result of a successful attempt that returns no data."""
 
 
@@ -69,14 +69,16 @@ class RequestError(BenchError):
     catches this error, `answer` becomes the result of the attempt.
     """
 
-    def __init__(self, answer: Answer, text: str = "", status: int | None = None):
+    def __init__(
+        self, answer: AttemptResult, text: str = "", status: int | None = None
+    ):
         super().__init__(text or answer.error or answer.outcome.value)
         self.answer = answer
         self.status = status
 
 
 @dataclass(frozen=True, slots=True)
-class Setup:
+class SetupResult:
     """The result of a workload's setup, which every load generator receives.
 
     `items` describes what the steps of a session choose from, most popular first.
@@ -87,7 +89,7 @@ class Setup:
     state: bytes = field(default=b"", repr=False)
 
     @property
-    def choices(self) -> int:
+    def item_count(self) -> int:
         """The number of values that `Step.design` can take."""
         return max(1, len(self.items))
 
@@ -119,20 +121,22 @@ class Adapter(Protocol):
         """Connect to the target. Raises BenchError if the target is unusable."""
 
     async def setup(
-        self, users: int, progress: Progress, earlier: Setup | None = None
-    ) -> Setup:
+        self, users: int, progress: ProgressCallback, earlier: SetupResult | None = None
+    ) -> SetupResult:
         """Prepare the target for a trial. `earlier` is the result of a previous call
         on the same running target, which the adapter may reuse.
         """
 
-    async def join(self, setup: Setup, shard: Shard) -> None:
+    async def join(self, setup: SetupResult, shard: Shard) -> None:
         """Take over the result of another adapter's `setup`, to serve one shard."""
 
-    async def announce(self, plan: Sequence[Session], progress: Progress) -> None:
+    async def announce(
+        self, plan: Sequence[Session], progress: ProgressCallback
+    ) -> None:
         """Learn the sessions of the whole trial, such as to fund them."""
 
     async def provision(
-        self, plan: Sequence[Session], customers: int, progress: Progress
+        self, plan: Sequence[Session], customers: int, progress: ProgressCallback
     ) -> dict[str, float]:
         """Create the accounts, logins, keys, funds and signatures that customers need
         before the load. Return statistics about this work, by name.
@@ -149,7 +153,7 @@ class Adapter(Protocol):
         `provision`.
         """
 
-    async def perform(self, operation: Operation) -> Answer:
+    async def perform(self, operation: Operation) -> AttemptResult:
         """Make one attempt at an operation. Raises nothing except cancellation."""
 
     async def audit(self) -> Audit:

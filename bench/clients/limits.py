@@ -6,9 +6,9 @@ import asyncio
 from typing import Any
 
 from chandlery.bench.workload.declared import Limits
-from chandlery.common.rpc_limits import Pace
+from chandlery.common.rpc_limits import CallRateLimiter
 
-MESSAGE_MAX = 100
+MESSAGE_LENGTH_MAX = 100
 
 
 class NodeLimits:
@@ -17,55 +17,58 @@ class NodeLimits:
     def __init__(self, declared: Limits) -> None:
         rate = declared.calls_per_s
         sizes = [size for size in (declared.batch_calls, rate) if size]
-        self._accepted = min(sizes, default=1)
-        self._refused = self._accepted + 1 if sizes else None
-        self.pace = Pace(rate) if rate else None
-        self._turn = asyncio.Lock()
+        self._largest_accepted = min(sizes, default=1)
+        self._smallest_refused = self._largest_accepted + 1 if sizes else None
+        self.rate_limiter = CallRateLimiter(rate) if rate else None
+        self._rate_lock = asyncio.Lock()
 
     @property
-    def batch_calls(self) -> int | None:
+    def next_batch_size(self) -> int | None:
         """The size of the next batch, or None if no limit is known. The size bisects
         the accepted and the refused sizes, so it settles on the node's exact limit.
         """
-        return self._refused and (self._accepted + self._refused) // 2
+        return (
+            self._smallest_refused
+            and (self._largest_accepted + self._smallest_refused) // 2
+        )
 
-    def accepted(self, calls: int) -> None:
+    def record_accepted(self, calls: int) -> None:
         """Record that the node answered a batch of this size."""
-        if self._refused is None or calls < self._refused:
-            self._accepted = max(self._accepted, calls)
+        if self._smallest_refused is None or calls < self._smallest_refused:
+            self._largest_accepted = max(self._largest_accepted, calls)
 
-    def refused(self, calls: int) -> None:
+    def record_refused(self, calls: int) -> None:
         """Record that a batch of this size, at least 2, was too large."""
-        self._refused = min(calls, self._refused or calls)
+        self._smallest_refused = min(calls, self._smallest_refused or calls)
         # A limit in bytes can refuse a number of calls that it accepted before.
-        if self._accepted >= self._refused:
-            self._accepted = 1
+        if self._largest_accepted >= self._smallest_refused:
+            self._largest_accepted = 1
 
-    async def wait_for_turn(self, calls: int) -> bool:
+    async def wait_for_rate_limit(self, calls: int) -> bool:
         """Wait until the declared rate allows the calls. Return True if it did not
         allow them at once.
         """
-        assert self.pace is not None, "a rate was declared"
-        is_queued = self._turn.locked()
-        async with self._turn:
-            if wait_s := self.pace.wait_s(calls):
+        assert self.rate_limiter is not None, "a rate was declared"
+        is_queued = self._rate_lock.locked()
+        async with self._rate_lock:
+            if wait_s := self.rate_limiter.required_wait_s(calls):
                 await asyncio.sleep(wait_s)
-            self.pace.sent(calls)
+            self.rate_limiter.record_sent(calls)
         return is_queued or wait_s > 0
 
 
-class Hits:
+class LimitHitCounter:
     """Counts the requests that a limit refused, delayed or split, by kind of limit."""
 
     def __init__(self) -> None:
-        self._lines: dict[str, dict[str, Any]] = {}
+        self._hits_by_limit: dict[str, dict[str, Any]] = {}
 
     def add(self, limit: str, message: str) -> None:
         """Count one request. The first message of each kind of limit is kept."""
-        first = {"limit": limit, "requests": 0, "message": message[:MESSAGE_MAX]}
-        self._lines.setdefault(limit, first)["requests"] += 1
+        first = {"limit": limit, "requests": 0, "message": message[:MESSAGE_LENGTH_MAX]}
+        self._hits_by_limit.setdefault(limit, first)["requests"] += 1
 
-    def take(self) -> list[dict[str, Any]]:
+    def drain(self) -> list[dict[str, Any]]:
         """Return the counts as a trial's observations, and start again from zero."""
-        lines, self._lines = self._lines, {}
+        lines, self._hits_by_limit = self._hits_by_limit, {}
         return list(lines.values())

@@ -3,7 +3,8 @@
 The module `failover` decides which node gets a customer's request.
 
 A batch that is too large for a node is split. A rate limit or a full transaction pool
-reaches the caller as a refusal, except that a `patient` client waits and tries again.
+reaches the caller as a refusal, except that a `waiting_out_limits` client waits and
+tries again.
 """
 
 import asyncio
@@ -17,32 +18,34 @@ from http import HTTPStatus
 from typing import Any
 
 from chandlery.bench.clients.failover import Endpoints
-from chandlery.bench.clients.http import HttpClient, Reply, RequestFailed
-from chandlery.bench.clients.limits import Hits, NodeLimits
+from chandlery.bench.clients.http import HttpClient, JsonResponse, RequestFailed
+from chandlery.bench.clients.limits import LimitHitCounter, NodeLimits
 from chandlery.bench.errors import BenchError
 from chandlery.bench.workload.declared import NO_LIMITS, Limits
 from chandlery.bench.workload.scenario import CLIENTS
 from chandlery.common.rpc_limits import (
-    BATCH,
-    PASSING,
-    PATIENCE_S,
-    RATE,
-    TOO_LARGE,
-    TOO_MANY_REQUESTS,
+    BATCH_LIMIT,
+    HTTP_CONTENT_TOO_LARGE,
+    HTTP_TOO_MANY_REQUESTS,
+    RATE_LIMIT,
+    RETRY_TIMEOUT_S,
+    TRANSIENT_LIMITS,
     Backoff,
-    limit_of,
+    classify_limit_error,
 )
-from chandlery.common.showing import shown_text
+from chandlery.common.showing import redact_urls_in_text
 
-SEND = "eth_sendRawTransaction"
-BATCH_MAX = 40
-RETURNS_MAX = 10
-ANSWER_S = 10.0
-SETUP_ANSWER_S = 60.0  # the time limit of a request outside a trial
+SEND_METHOD = "eth_sendRawTransaction"
+BATCH_CALLS_MAX = 40
+BUSY_RETRIES_MAX = 10
+RESPONSE_TIMEOUT_S = 10.0
+SETUP_RESPONSE_TIMEOUT_S = 60.0  # the time limit of a request outside a trial
 POLL_S = 0.2
 HEIGHT_POLL_S = 0.02
-POLL_SHARE = 0.2  # the fraction of a declared rate limit that polling may use
-STILL_S = 30.0  # how long to wait for a lagging node that makes no progress
+POLL_SHARE_OF_RATE_LIMIT = (
+    0.2  # the fraction of a declared rate limit that polling may use
+)
+STALL_TIMEOUT_S = 30.0  # how long to wait for a lagging node that makes no progress
 # Maximum seconds to wait for a lagging node, even if it is making progress.
 CATCH_UP_S_MAX = 120.0
 
@@ -53,31 +56,31 @@ class RpcRefusal(BenchError):
     """
 
     def __init__(self, error: Any, is_log_range: bool = False) -> None:
-        said = error if isinstance(error, dict) else {"message": error}
-        super().__init__(shown_text(str(said.get("message", error))))
-        code = said.get("code")
+        error_fields = error if isinstance(error, dict) else {"message": error}
+        super().__init__(redact_urls_in_text(str(error_fields.get("message", error))))
+        code = error_fields.get("code")
         self.code = code if isinstance(code, int) else 0
-        self.data = said.get("data")
-        self.limit = limit_of(self.code, str(self), is_log_range)
+        self.data = error_fields.get("data")
+        self.limit = classify_limit_error(self.code, str(self), is_log_range)
 
 
-class Batch(list[tuple[str, tuple[Any, ...]]]):
+class PreparedBatch(list[tuple[str, tuple[Any, ...]]]):
     """A list of JSON-RPC calls whose request bodies are built once and then reused. Do
     not modify the list, because the bodies would not be updated.
     """
 
     def __init__(
-        self, calls: Sequence[tuple[str, tuple[Any, ...]]], most: int = BATCH_MAX
+        self, calls: Sequence[tuple[str, tuple[Any, ...]]], most: int = BATCH_CALLS_MAX
     ) -> None:
         """Split the calls into requests of at most `most` calls each."""
         super().__init__(calls)
         self.bodies = [
-            [_request(n, *call) for n, call in enumerate(self[at : at + most])]
+            [_rpc_request(n, *call) for n, call in enumerate(self[at : at + most])]
             for at in range(0, len(self), most)
         ]
 
 
-class Nodes(Endpoints):
+class NodeClient(Endpoints):
     """The nodes of a chain, by URL."""
 
     def __init__(
@@ -89,71 +92,71 @@ class Nodes(Endpoints):
         super().__init__(urls)
         self.limits = limits or NO_LIMITS
         self._limits = [NodeLimits(self.limits) for _ in self.urls]
-        self.hits = Hits()
-        self._patience_s = 0.0
-        self.answer_s: float | None = None
+        self.limit_hits = LimitHitCounter()
+        self._limit_wait_max_s = 0.0
+        self.response_timeout_s: float | None = None
         """Seconds before an unanswered request fails, or None to wait forever."""
-        self.throttled_s: dict[int, float] = {}
+        self.throttled_at_s: dict[int, float] = {}
         """The monotonic time at which each node last reported its rate limit."""
         self._client = client
         self._http = HttpClient(list(urls), client)
-        self._asked: Sequence[int] = range(len(self.urls))
+        self._allowed_nodes: Sequence[int] = range(len(self.urls))
         self._groups: Sequence[Sequence[int]] = ()
 
-    def among(self, *groups: Sequence[int]) -> "Nodes":
+    def with_node_groups(self, *groups: Sequence[int]) -> "NodeClient":
         """Return a copy of this client that sends customers only to the nodes in
         `groups`, and prefers earlier groups. The copy shares this client's connections
         and the nodes' health status.
         """
-        found = copy(self)
-        found._groups = [group for group in groups if group]
-        return found
+        client = copy(self)
+        client._groups = [group for group in groups if group]
+        return client
 
-    def choose(self, home: int, attempt: int = 1) -> int:
+    def choose_node(self, home: int, attempt: int = 1) -> int:
         """Return the index of the node for a customer's attempt, counted from 1."""
         if not self._groups:
-            return super().choose(home, attempt)
+            return super().choose_node(home, attempt)
         order = [g[(home + n) % len(g)] for g in self._groups for n in range(len(g))]
         first = (attempt - 1) % len(order)
         order = order[first:] + order[:first]
-        up = [node for node in order if not self._out[node]] or order
-        return next((n for n in up if attempt > 1 or not self.farther_s(n)), up[0])
+        up = [node for node in order if not self._is_down[node]] or order
+        return next((n for n in up if attempt > 1 or not self.extra_rtt_s(n)), up[0])
 
-    def only(self, numbers: Sequence[int]) -> "Nodes":
-        """Return a copy of this client whose `anywhere` method uses only the nodes in
-        `numbers`. The copy shares this client's connections.
+    def restricted_to(self, numbers: Sequence[int]) -> "NodeClient":
+        """Return a copy of this client whose `call_any_node` method uses only the nodes
+        in `numbers`. The copy shares this client's connections.
         """
-        found = copy(self)
-        found._asked = numbers
-        return found
+        client = copy(self)
+        client._allowed_nodes = numbers
+        return client
 
-    def patient(self, is_measured: bool = False) -> "Nodes":
+    def waiting_out_limits(self, is_measured: bool = False) -> "NodeClient":
         """Return a copy of this client that waits out rate limits and full transaction
         pools. The copy shares this client's connections. Its requests count in this
-        client's `hits` only if `is_measured` is set.
+        client's `limit_hits` only if `is_measured` is set.
         """
-        found = copy(self)
-        found._patience_s = PATIENCE_S
-        found.hits = self.hits if is_measured else Hits()
-        return found
+        client = copy(self)
+        client._limit_wait_max_s = RETRY_TIMEOUT_S
+        client.limit_hits = self.limit_hits if is_measured else LimitHitCounter()
+        return client
 
-    def poll_s(self, node: int) -> float:
+    def poll_interval_s(self, node: int) -> float:
         """Return the interval at which to poll a node for new blocks. Polling must not
         use up the node's rate limit.
         """
         if rate := self.limits.calls_per_s:
-            return max(HEIGHT_POLL_S, 1 / (POLL_SHARE * rate))
-        return POLL_S if node in self.throttled_s else HEIGHT_POLL_S
+            return max(HEIGHT_POLL_S, 1 / (POLL_SHARE_OF_RATE_LIMIT * rate))
+        return POLL_S if node in self.throttled_at_s else HEIGHT_POLL_S
 
-    def apart(self) -> "Nodes":
+    def with_own_pool(self) -> "NodeClient":
         """Return a copy of this client with a separate connection pool.
 
         Requests of the copy do not queue behind requests of the original. Both clients
         share the nodes' health status. The copy must be opened before use.
         """
-        found = copy(self)
-        found._http = HttpClient(self.urls, self._client)
-        return found
+        client = copy(self)
+        client._http = HttpClient(self.urls, self._client)
+        return client
 
     async def open(self) -> None:
         """Make the connection pool."""
@@ -173,7 +176,9 @@ class Nodes(Endpoints):
 
     async def call(self, node: int, method: str, *params: Any) -> Any:
         """Call a method on one node. Raises RequestFailed or RpcRefusal."""
-        [result] = await self._results(node, [_request(0, method, params)], True)
+        [result] = await self._collect_results(
+            node, [_rpc_request(0, method, params)], True
+        )
         if isinstance(result, RpcRefusal):
             raise result
         return result
@@ -185,8 +190,10 @@ class Nodes(Endpoints):
         call appears as an RpcRefusal in the result instead of raising.
         """
         results: list[Any] = []
-        for body in (calls if isinstance(calls, Batch) else Batch(calls)).bodies:
-            results += await self._results(node, body)
+        for body in (
+            calls if isinstance(calls, PreparedBatch) else PreparedBatch(calls)
+        ).bodies:
+            results += await self._collect_results(node, body)
         return results
 
     async def stream(
@@ -198,12 +205,12 @@ class Nodes(Endpoints):
         """Make calls as `batch` does, but pass each result to `on_result` when it
         arrives, so that a cancellation loses none. Raises RpcRefusal.
         """
-        for body in Batch(calls).bodies:
-            for result in await self._results(node, body, on_result=on_result):
+        for body in PreparedBatch(calls).bodies:
+            for result in await self._collect_results(node, body, on_result=on_result):
                 if isinstance(result, RpcRefusal):
                     raise result
 
-    async def _results(
+    async def _collect_results(
         self,
         node: int,
         requests: list[dict[str, Any]],
@@ -214,60 +221,64 @@ class Nodes(Endpoints):
         must be its index. `is_plain` sends a single request without a batch.
         """
         results: list[Any] = [None] * len(requests)
-        limits, left, most = self._limits[node], requests, len(requests)
-        backoff = Backoff(self._patience_s)
-        while left:
-            size = min(most, limits.batch_calls or most)
-            part, left = left[:size], left[size:]
-            if left and part[0] is requests[0]:
-                self.hits.add(BATCH, f"batches were split into {size} calls")
-            is_alone = is_plain or (len(part) == 1 and limits.batch_calls is not None)
+        limits, remaining, most = self._limits[node], requests, len(requests)
+        backoff = Backoff(self._limit_wait_max_s)
+        while remaining:
+            size = min(most, limits.next_batch_size or most)
+            part, remaining = remaining[:size], remaining[size:]
+            if remaining and part[0] is requests[0]:
+                self.limit_hits.add(
+                    BATCH_LIMIT, f"batches were split into {size} calls"
+                )
+            is_alone = is_plain or (
+                len(part) == 1 and limits.next_batch_size is not None
+            )
             answer = await self._post(node, part[0] if is_alone else part)
-            again, refusal = _sort_out(part, answer, is_alone, results)
+            to_resend, refusal = _store_results(part, answer, is_alone, results)
             if on_result is not None:
                 for request in part:
                     if not isinstance(results[request["id"]], RpcRefusal):
                         on_result(results[request["id"]])
             if refusal is None or refusal.limit is None:
-                limits.accepted(len(part))
-            elif refusal.limit == BATCH:
+                limits.record_accepted(len(part))
+            elif refusal.limit == BATCH_LIMIT:
                 if not is_alone:
-                    limits.refused(max(2, len(part)))
-                    left = again + left
+                    limits.record_refused(max(2, len(part)))
+                    remaining = to_resend + remaining
             else:
-                self._note_hit(node, refusal)
-                if len(again) < len(part):
-                    backoff = Backoff(self._patience_s)
-                elif refusal.limit == RATE:
+                self._record_limit_hit(node, refusal)
+                if len(to_resend) < len(part):
+                    backoff = Backoff(self._limit_wait_max_s)
+                elif refusal.limit == RATE_LIMIT:
                     # A rate limiter never admits a batch above its burst size.
                     most = max(1, len(part) // 2)
-                if (wait_s := backoff.wait_s()) is None:
-                    for request in left:
+                if (wait_s := backoff.next_wait_s()) is None:
+                    for request in remaining:
                         results[request["id"]] = refusal
                     break
                 await asyncio.sleep(wait_s)
-                left = again + left
+                remaining = to_resend + remaining
         return results
 
-    def _note_hit(self, node: int, refusal: RpcRefusal) -> None:
-        if refusal.limit in PASSING:
-            self.hits.add(refusal.limit, str(refusal))
-        if refusal.limit == RATE:
-            self.throttled_s[node] = time.monotonic()
+    def _record_limit_hit(self, node: int, refusal: RpcRefusal) -> None:
+        if refusal.limit in TRANSIENT_LIMITS:
+            self.limit_hits.add(refusal.limit, str(refusal))
+        if refusal.limit == RATE_LIMIT:
+            self.throttled_at_s[node] = time.monotonic()
 
     async def send(self, node: int, raws: Sequence[str]) -> list[str | None]:
         """Submit signed transactions to a node. For each one, return None if it was
         accepted, or else the error text in lower case. A single transaction is sent as
         a plain call instead of a batch, as a wallet would send it.
         """
-        requests = [_request(n, SEND, (raw,)) for n, raw in enumerate(raws)]
-        answers = await self._results(node, requests, len(raws) == 1)
+        requests = [_rpc_request(n, SEND_METHOD, (raw,)) for n, raw in enumerate(raws)]
+        answers = await self._collect_results(node, requests, len(raws) == 1)
         return [str(a).lower() if isinstance(a, RpcRefusal) else None for a in answers]
 
-    async def anywhere(self, method: str, *params: Any) -> Any:
+    async def call_any_node(self, method: str, *params: Any) -> Any:
         """Call a method on the first node that responds."""
         broken: RequestFailed | None = None
-        for node in self._asked:
+        for node in self._allowed_nodes:
             try:
                 return await self.call(node, method, *params)
             except RequestFailed as problem:
@@ -277,36 +288,42 @@ class Nodes(Endpoints):
     async def _post(self, node: int, body: Any) -> Any:
         """Post a request and return the response body, honouring `Retry-After`."""
         request, calls = self._http.request, body if isinstance(body, list) else [body]
-        if is_write := calls[0]["method"] == SEND:
+        if is_write := calls[0]["method"] == SEND_METHOD:
             request = partial(request, is_write=True)
-        if self.answer_s is not None:
-            request = partial(_within, self.answer_s, request)
+        if self.response_timeout_s is not None:
+            request = partial(_with_timeout, self.response_timeout_s, request)
         limits, asked_s = self._limits[node], 0.0
-        for attempt in range(1, RETURNS_MAX + 1):
-            if limits.pace is not None and await limits.wait_for_turn(len(calls)):
-                self.hits.add(RATE, f"{self.limits.calls_per_s} calls/s, as declared")
+        for attempt in range(1, BUSY_RETRIES_MAX + 1):
+            if limits.rate_limiter is not None and await limits.wait_for_rate_limit(
+                len(calls)
+            ):
+                self.limit_hits.add(
+                    RATE_LIMIT, f"{self.limits.calls_per_s} calls/s, as declared"
+                )
             reply = await request("POST", self.urls[node], body)
-            self.heard(node)
+            self.record_activity(node)
             if reply.status == HTTPStatus.OK and reply.body is not None:
                 return reply.body
-            answer, wait_s = _answer_in(reply, is_write), reply.retry_after_s
-            if wait_s is None or (asked_s := asked_s + wait_s) > PATIENCE_S:
+            answer, wait_s = _rpc_error_in(reply, is_write), reply.retry_after_s
+            if wait_s is None or (asked_s := asked_s + wait_s) > RETRY_TIMEOUT_S:
                 break
             # The caller counts the last refusal.
-            if attempt < RETURNS_MAX:
-                self._note_hit(node, _first_refusal(answer))
+            if attempt < BUSY_RETRIES_MAX:
+                self._record_limit_hit(node, _first_refusal(answer))
             # The jitter keeps clients from retrying at the same moment.
             await asyncio.sleep(wait_s * random.uniform(1, 2))
-            if attempt > 1 and len(calls) > 1 and self._patience_s:
+            if attempt > 1 and len(calls) > 1 and self._limit_wait_max_s:
                 break  # The caller tries a smaller batch.
         return answer
 
 
 @asynccontextmanager
-async def connected(urls: Sequence[str], limits: Limits | None) -> AsyncIterator[Nodes]:
+async def connect_nodes(
+    urls: Sequence[str], limits: Limits | None
+) -> AsyncIterator[NodeClient]:
     """Yield a patient client for work outside a trial. A hung node makes it fail."""
-    nodes = Nodes(urls, limits=limits).patient()
-    nodes.answer_s = SETUP_ANSWER_S
+    nodes = NodeClient(urls, limits=limits).waiting_out_limits()
+    nodes.response_timeout_s = SETUP_RESPONSE_TIMEOUT_S
     await nodes.open()
     try:
         yield nodes
@@ -314,9 +331,9 @@ async def connected(urls: Sequence[str], limits: Limits | None) -> AsyncIterator
         await nodes.close()
 
 
-async def _within(
-    seconds: float, request: Callable[..., Awaitable[Reply]], *arguments: Any
-) -> Reply:
+async def _with_timeout(
+    seconds: float, request: Callable[..., Awaitable[JsonResponse]], *arguments: Any
+) -> JsonResponse:
     try:
         async with asyncio.timeout(seconds):
             return await request(*arguments)
@@ -325,17 +342,17 @@ async def _within(
         raise RequestFailed(silence, sent=True) from None
 
 
-def _request(number: int, method: str, params: Sequence[Any]) -> dict[str, Any]:
+def _rpc_request(number: int, method: str, params: Sequence[Any]) -> dict[str, Any]:
     return {"jsonrpc": "2.0", "id": number, "method": method, "params": params}
 
 
-def _answer_in(reply: Reply, is_write: bool) -> Any:
+def _rpc_error_in(reply: JsonResponse, is_write: bool) -> Any:
     """Return the JSON-RPC answer in an HTTP error response, or an error object that
     stands for the HTTP status. Raises RequestFailed if a write may have had an effect.
     """
     answers = reply.body if isinstance(reply.body, list) else [reply.body]
     keys = {key for answer in answers if isinstance(answer, dict) for key in answer}
-    is_limit = reply.status in (TOO_MANY_REQUESTS, TOO_LARGE)
+    is_limit = reply.status in (HTTP_TOO_MANY_REQUESTS, HTTP_CONTENT_TOO_LARGE)
     if "result" in keys or ("error" in keys and not is_limit):
         return reply.body
     message = f"HTTP status {reply.status} without a JSON-RPC answer"
@@ -353,7 +370,7 @@ def _first_refusal(answer: Any) -> RpcRefusal:
     return RpcRefusal(error or "the call got no JSON-RPC answer")
 
 
-def _sort_out(
+def _store_results(
     requests: list[dict[str, Any]], answer: Any, is_alone: bool, results: list[Any]
 ) -> tuple[list[dict[str, Any]], RpcRefusal | None]:
     """Store each request's result or refusal in `results`, at the request's id. Return
@@ -363,25 +380,25 @@ def _sort_out(
     by_id = {one.get("id"): one for one in answers if isinstance(one, dict)}
     if is_alone and isinstance(answer, dict):
         by_id = {requests[0]["id"]: answer}
-    again: list[dict[str, Any]] = []
+    to_resend: list[dict[str, Any]] = []
     for request in requests:
-        own = by_id.get(request["id"])
-        if own is not None and own.get("error") is None:
-            results[request["id"]] = own.get("result")
+        response = by_id.get(request["id"])
+        if response is not None and response.get("error") is None:
+            results[request["id"]] = response.get("result")
             continue
-        if own is None:
+        if response is None:
             refusal = _first_refusal(answer)
         else:
-            refusal = RpcRefusal(own["error"], _is_log_range(request))
+            refusal = RpcRefusal(response["error"], _is_log_range(request))
         # A node refuses a large batch with a single error, or answers only its first
         # calls. An unavailable node refuses a batch of any size.
-        is_cut = not is_alone and (own is None or len(answers) < len(requests))
+        is_cut = not is_alone and (response is None or len(answers) < len(requests))
         if is_cut and refusal.limit is None and not 500 <= refusal.code < 600:
-            refusal.limit = BATCH
+            refusal.limit = BATCH_LIMIT
         results[request["id"]] = refusal
         if refusal.limit is not None:
-            again.append(request)
-    return again, results[again[0]["id"]] if again else None
+            to_resend.append(request)
+    return to_resend, results[to_resend[0]["id"]] if to_resend else None
 
 
 def _is_log_range(request: dict[str, Any]) -> bool:
@@ -389,42 +406,44 @@ def _is_log_range(request: dict[str, Any]) -> bool:
     return bool(query.get("fromBlock") != query.get("toBlock"))
 
 
-async def newest_height(nodes: Nodes, seen: int = 0) -> int:
+async def newest_height(nodes: NodeClient, seen: int = 0) -> int:
     """Return the highest block number that any node reports, and at least `seen`.
 
     A block that one node has reported is final, but a slow or restarted node may not
     have it yet. To read the latest state, use this height and a node that has reached
     it.
     """
-    found = await asyncio.gather(
-        *(_height(nodes, node) for node in range(len(nodes.urls)))
+    node_heights = await asyncio.gather(
+        *(_query_height(nodes, node) for node in range(len(nodes.urls)))
     )
-    heights = [height for height in found if isinstance(height, int)]
+    heights = [height for height in node_heights if isinstance(height, int)]
     if not heights:
-        raise BenchError(f"no node reports its height: {found[0]}")
+        raise BenchError(f"no node reports its height: {node_heights[0]}")
     return max(seen, *heights)
 
 
-async def newest_node(nodes: Nodes) -> int:
+async def newest_node(nodes: NodeClient) -> int:
     """Return the first node with the highest block number. Raises BenchError."""
-    found = await asyncio.gather(*(_height(nodes, n) for n in range(len(nodes.urls))))
-    heights = [height for height in found if isinstance(height, int)]
+    node_heights = await asyncio.gather(
+        *(_query_height(nodes, n) for n in range(len(nodes.urls)))
+    )
+    heights = [height for height in node_heights if isinstance(height, int)]
     if not heights:
-        raise BenchError(f"no node reports its height: {found[0]}")
-    return found.index(max(heights))
+        raise BenchError(f"no node reports its height: {node_heights[0]}")
+    return node_heights.index(max(heights))
 
 
-class CatchUp:
+class CatchUpDeadline:
     """Limits the wait for lagging nodes or database replicas. The wait ends after
     `still_s` seconds without progress, or after CATCH_UP_S_MAX seconds in all.
     """
 
     def __init__(self, still_s: float) -> None:
-        self._still_s = still_s
-        self._began_s = self._moved_s = time.monotonic()
+        self._stall_timeout_s = still_s
+        self._began_s = self._last_progress_s = time.monotonic()
         self._positions: dict[int, int] = {}
 
-    def note(self, replica: int, position: int) -> None:
+    def record_position(self, replica: int, position: int) -> None:
         """Record the block height or WAL position of a lagging replica."""
         if position > self._positions.get(replica, -1):
             self._positions[replica] = position
@@ -432,56 +451,59 @@ class CatchUp:
 
     def extend(self) -> None:
         """Record that a replica has made progress."""
-        self._moved_s = time.monotonic()
+        self._last_progress_s = time.monotonic()
 
     @property
-    def is_over(self) -> bool:
+    def has_expired(self) -> bool:
         """True once the caller must stop waiting."""
-        end_s = min(self._moved_s + self._still_s, self._began_s + CATCH_UP_S_MAX)
+        end_s = min(
+            self._last_progress_s + self._stall_timeout_s,
+            self._began_s + CATCH_UP_S_MAX,
+        )
         return time.monotonic() >= end_s
 
 
-async def behind(nodes: Nodes, node: int, height: int) -> str | None:
+async def wait_for_height(nodes: NodeClient, node: int, height: int) -> str | None:
     """Wait for a node to reach a block height. Return None on success. Otherwise return
     a phrase for an error message, such as "is behind, at block 3 of 5".
     """
-    wait = CatchUp(STILL_S)
+    wait = CatchUpDeadline(STALL_TIMEOUT_S)
     while True:
-        found = await _height(nodes, node)
-        if isinstance(found, int):
-            if found >= height:
+        node_height = await _query_height(nodes, node)
+        if isinstance(node_height, int):
+            if node_height >= height:
                 return None
-            wait.note(node, found)
-        if wait.is_over:
+            wait.record_position(node, node_height)
+        if wait.has_expired:
             break
         await asyncio.sleep(POLL_S)
-    if isinstance(found, str):
-        return f"does not answer: {found}"
-    return f"is behind, at block {found} of {height}"
+    if isinstance(node_height, str):
+        return f"does not answer: {node_height}"
+    return f"is behind, at block {node_height} of {height}"
 
 
-async def all_reach(nodes: Nodes, height: int) -> None:
+async def wait_for_all_nodes(nodes: NodeClient, height: int) -> None:
     """Wait until every responding node has reached a block height or has stalled."""
 
     async def one(node: int) -> None:
-        if isinstance(await _height(nodes, node), int):
-            await behind(nodes, node, height)
+        if isinstance(await _query_height(nodes, node), int):
+            await wait_for_height(nodes, node, height)
 
     await asyncio.gather(*(one(node) for node in range(len(nodes.urls))))
 
 
-async def _height(nodes: Nodes, node: int) -> int | str:
+async def _query_height(nodes: NodeClient, node: int) -> int | str:
     """Return a node's height, or the error text if it does not report one. A node that
     reports its rate limit gets more time than a silent one.
     """
-    end_s = time.monotonic() + PATIENCE_S
+    end_s = time.monotonic() + RETRY_TIMEOUT_S
     while (began_s := time.monotonic()) < end_s:
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 return int(await nodes.call(node, "eth_blockNumber"), 16)
         except TimeoutError:
-            if nodes.throttled_s.get(node, 0.0) < began_s:
-                return f"nothing within {ANSWER_S:g} s"
+            if nodes.throttled_at_s.get(node, 0.0) < began_s:
+                return f"nothing within {RESPONSE_TIMEOUT_S:g} s"
         except (RequestFailed, RpcRefusal, TypeError, ValueError) as error:
             return str(error)
-    return f"it stayed at its rate limit for {PATIENCE_S:g} s"
+    return f"it stayed at its rate limit for {RETRY_TIMEOUT_S:g} s"

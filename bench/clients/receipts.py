@@ -16,8 +16,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from chandlery.bench.clients.nodes import BATCH_MAX, Nodes, RpcRefusal
-from chandlery.common.rpc_limits import PASSING
+from chandlery.bench.clients.nodes import BATCH_CALLS_MAX, NodeClient, RpcRefusal
+from chandlery.common.rpc_limits import TRANSIENT_LIMITS
 
 METHOD_NOT_FOUND = -32601
 HEAD_TIMEOUT_S = 2.0
@@ -30,7 +30,7 @@ Receipt = dict[str, Any]
 
 
 @dataclass(slots=True)
-class _Partial:
+class _PartialBlock:
     """The parts of a block that have been read. `hashes` lists its transactions."""
 
     height: int
@@ -45,11 +45,11 @@ class BlockReader:
     receipt for a transaction hash.
     """
 
-    def __init__(self, nodes: Nodes, is_awaited: Callable[[str], bool]) -> None:
+    def __init__(self, nodes: NodeClient, is_awaited: Callable[[str], bool]) -> None:
         self._nodes = nodes
         self._is_awaited = is_awaited
         self._lacks_block_receipts: set[int] = set()
-        self._block = _Partial(-1, None)
+        self._block = _PartialBlock(-1, None)
         self._timeout = asyncio.timeout(None)
         self._progress_s = self._longest_wait_s = 0.0
         self.timeout_s = HEAD_TIMEOUT_S
@@ -62,13 +62,13 @@ class BlockReader:
         stops answering and is not the only one.
         """
         if self._block.height != height:
-            self._block, self._longest_wait_s = _Partial(height, header), 0.0
+            self._block, self._longest_wait_s = _PartialBlock(height, header), 0.0
         block, self._progress_s = self._block, time.monotonic()
         try:
             async with asyncio.timeout(None) as self._timeout:
-                self._note_progress()
+                self._record_progress()
                 header = block.header or await self._read_header(node)
-                receipts = await self._read_at_once(node)
+                receipts = await self._read_block_receipts(node)
                 if receipts is None:
                     receipts = await self._read_by_hash(node)
         except TimeoutError:
@@ -78,7 +78,7 @@ class BlockReader:
         self.timeout_s = max(HEAD_TIMEOUT_S, needed_s)
         return header, receipts, len(block.hashes or receipts)
 
-    def _note_progress(self) -> None:
+    def _record_progress(self) -> None:
         now_s = time.monotonic()
         self._longest_wait_s = max(self._longest_wait_s, now_s - self._progress_s)
         self._progress_s = now_s
@@ -87,47 +87,47 @@ class BlockReader:
 
     async def _read_header(self, node: int) -> dict[str, Any]:
         block, method = self._block, "eth_getBlockByNumber"
-        found = await self._nodes.call(node, method, hex(block.height), False)
-        if found is None:
+        header = await self._nodes.call(node, method, hex(block.height), False)
+        if header is None:
             raise RpcRefusal({"message": f"block {block.height} is missing"})
-        self._note_progress()
-        block.header, block.hashes = dict(found), list(found["transactions"])
+        self._record_progress()
+        block.header, block.hashes = dict(header), list(header["transactions"])
         return block.header
 
-    async def _read_at_once(self, node: int) -> list[Receipt] | None:
+    async def _read_block_receipts(self, node: int) -> list[Receipt] | None:
         """Return all receipts from one call, or None if they must be read by hash."""
         block = self._block
         if block.is_by_hash or node in self._lacks_block_receipts:
             return None
         try:
             method = "eth_getBlockReceipts"
-            found = await self._nodes.call(node, method, hex(block.height))
+            receipts = await self._nodes.call(node, method, hex(block.height))
         except RpcRefusal as refusal:
-            if refusal.limit in PASSING:
+            if refusal.limit in TRANSIENT_LIMITS:
                 raise
             # Proxies refuse an unknown method with many other codes. Such a node costs
             # one refused call per block, like one whose blocks exceed its size limit.
             if refusal.code == METHOD_NOT_FOUND:
                 self._lacks_block_receipts.add(node)
             return None
-        self._note_progress()
+        self._record_progress()
         # A node behind a load balancer may not have the block yet, and answers null.
-        return found if isinstance(found, list) else None
+        return receipts if isinstance(receipts, list) else None
 
     async def _read_by_hash(self, node: int) -> list[Receipt]:
         block = self._block
         if block.hashes is None:
             await self._read_header(node)
         block.is_by_hash = True
-        wanted = [*filter(self._is_awaited, block.hashes or ())]
-        missing = [digest for digest in wanted if digest not in block.receipts]
-        starts = iter(range(0, len(missing), BATCH_MAX))
+        awaited = [*filter(self._is_awaited, block.hashes or ())]
+        missing = [digest for digest in awaited if digest not in block.receipts]
+        starts = iter(range(0, len(missing), BATCH_CALLS_MAX))
 
         async def fetch() -> None:
             for start in starts:
-                part = missing[start : start + BATCH_MAX]
+                part = missing[start : start + BATCH_CALLS_MAX]
                 calls = [("eth_getTransactionReceipt", (digest,)) for digest in part]
-                await self._nodes.stream(node, calls, self._keep)
+                await self._nodes.stream(node, calls, self._store_receipt)
 
         # One failed request does not cancel the others, whose results are still useful.
         fetching = (fetch() for _ in range(CONCURRENT_REQUESTS_MAX))
@@ -135,10 +135,10 @@ class BlockReader:
             if outcome is not None:
                 raise outcome
         with suppress(KeyError):
-            return [block.receipts[digest] for digest in wanted]
+            return [block.receipts[digest] for digest in awaited]
         raise RpcRefusal({"message": f"a receipt of block {block.height} is missing"})
 
-    def _keep(self, receipt: Receipt | None) -> None:
+    def _store_receipt(self, receipt: Receipt | None) -> None:
         if receipt is not None:
             self._block.receipts[receipt["transactionHash"]] = receipt
-            self._note_progress()
+            self._record_progress()

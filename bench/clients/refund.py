@@ -14,43 +14,52 @@ from dataclasses import dataclass
 from itertools import zip_longest
 from typing import Protocol
 
-from chandlery.bench.clients.funds import balances_of, modest_fees, read_numbers
-from chandlery.bench.clients.interface import Progress
-from chandlery.bench.clients.nodes import SEND, STILL_S, Nodes, RpcRefusal
+from chandlery.bench.clients.funds import (
+    balances_of,
+    low_priority_fees,
+    read_account_values,
+)
+from chandlery.bench.clients.interface import ProgressCallback
+from chandlery.bench.clients.nodes import (
+    SEND_METHOD,
+    STALL_TIMEOUT_S,
+    NodeClient,
+    RpcRefusal,
+)
 from chandlery.bench.clients.transactions import (
     DUPLICATE_ERRORS,
+    contains_any,
     estimate_gas,
     read_fees,
-    says,
 )
-from chandlery.bench.clients.wallets import TRANSFER_GAS, Account, Call, Fees
+from chandlery.bench.clients.wallets import TRANSFER_GAS, Account, Fees, TransactionCall
 
-NONCE = "eth_getTransactionCount"
+NONCE_METHOD = "eth_getTransactionCount"
 ROUNDS_MAX = 12
 POLL_S = 0.25
 PENDING_PER_ACCOUNT_MAX = 16  # geth guarantees this many pool slots per account
 PENDING_MAX = 2000
-SEARCH_STEP = 16
-STALLED = f"no transaction was included for {STILL_S:g} s"
-Calls = dict[Account, list[Call]]
+ACCOUNT_SEARCH_STEP = 16
+STALLED_MESSAGE = f"no transaction was included for {STALL_TIMEOUT_S:g} s"
+CallsByAccount = dict[Account, list[TransactionCall]]
 
 
 class Escrow(Protocol):
     """A contract that holds money of the generated accounts."""
 
     async def release_calls(
-        self, nodes: Nodes, accounts: Sequence[Account], fees: Fees
-    ) -> Calls:
+        self, nodes: NodeClient, accounts: Sequence[Account], fees: Fees
+    ) -> CallsByAccount:
         """Return the next calls that take money back, or none if none is worth its
         fee. This is asked again after the calls have been executed.
         """
 
-    async def held(self, nodes: Nodes) -> int:
+    async def held_wei(self, nodes: NodeClient) -> int:
         """Return the wei that the contract still holds."""
 
 
 @dataclass(frozen=True, slots=True)
-class Refunded:
+class RefundResult:
     """The result of a refund, in wei. `problem` says why it is incomplete, or is ""."""
 
     returned: int
@@ -67,7 +76,7 @@ class Refund:
     """
 
     def __init__(
-        self, nodes: Nodes, funders: Mapping[str, int], progress: Progress
+        self, nodes: NodeClient, funders: Mapping[str, int], progress: ProgressCallback
     ) -> None:
         self._nodes = nodes
         self._funders = funders
@@ -79,7 +88,9 @@ class Refund:
         """Wait for pending funding transfers. Return False if some remain pending."""
         return await self._wait_for_pending(list(self._funders))
 
-    async def run(self, accounts: Sequence[Account], escrow: Escrow | None) -> Refunded:
+    async def run(
+        self, accounts: Sequence[Account], escrow: Escrow | None
+    ) -> RefundResult:
         """Return all money that is worth the fee. Raises BenchError or RequestFailed if
         the node does not answer.
         """
@@ -89,26 +100,35 @@ class Refund:
         for _ in range(ROUNDS_MAX):
             # An emptied account cannot pay for its pending transactions any more.
             await self._wait_for_pending([a for a in addresses if a not in emptied])
-            fees = modest_fees(await read_fees(nodes))
+            fees = low_priority_fees(await read_fees(nodes))
             calls = await escrow.release_calls(nodes, accounts, fees) if escrow else {}
-            if calls and await self._execute(calls, "releasing the contract's money"):
+            if calls and await self._send_in_waves(
+                calls, "releasing the contract's money"
+            ):
                 continue
             # An account keeps its money for gas while the contract holds more for it.
             free = [account for account in accounts if account not in calls]
-            transfers = await self._transfers(free, fees)
-            done = await self._execute(transfers, "emptying the accounts", fees)
-            returned += sum(call.value for _, call in done)
-            emptied |= {sender for sender, _ in done}
-            if not done:
+            transfers = await self._sweep_transfers(free, fees)
+            included = await self._send_in_waves(
+                transfers, "emptying the accounts", fees
+            )
+            returned += sum(call.value for _, call in included)
+            emptied |= {sender for sender, _ in included}
+            if not included:
                 is_whole = not calls and not transfers
-                problem = "" if is_whole else self._refusal or STALLED
+                problem = "" if is_whole else self._refusal or STALLED_MESSAGE
                 break
-        left = sum(await balances_of(nodes, addresses))
-        return Refunded(
-            returned, left, await escrow.held(nodes) if escrow else 0, problem
+        remaining_wei = sum(await balances_of(nodes, addresses))
+        return RefundResult(
+            returned,
+            remaining_wei,
+            await escrow.held_wei(nodes) if escrow else 0,
+            problem,
         )
 
-    async def _transfers(self, accounts: Sequence[Account], fees: Fees) -> Calls:
+    async def _sweep_transfers(
+        self, accounts: Sequence[Account], fees: Fees
+    ) -> CallsByAccount:
         """Return the transfer that empties each account that can pay for one."""
         nodes, funders = self._nodes, list(self._funders)
         balances = await balances_of(nodes, [account.address for account in accounts])
@@ -118,44 +138,50 @@ class Refund:
         now = await balances_of(nodes, funders)
         owed = {a: self._funders[a] - wei for a, wei in zip(funders, now, strict=True)}
         gas: dict[str, int] = {}
-        transfers: Calls = {}
+        transfers: CallsByAccount = {}
         for account, balance in zip(accounts, balances, strict=True):
             funder = max(owed, key=owed.__getitem__)
             to = bytes.fromhex(funder[2:])
             if funder not in gas:  # A funder may have code, which costs more gas.
-                gas[funder] = await estimate_gas(nodes, richest, Call(to, 1, b"", 0))
+                gas[funder] = await estimate_gas(
+                    nodes, richest, TransactionCall(to, 1, b"", 0)
+                )
             if (wei := balance - gas[funder] * fees.max_fee) > 0:
-                transfers[account] = [Call(to, wei, b"", gas[funder])]
+                transfers[account] = [TransactionCall(to, wei, b"", gas[funder])]
                 owed[funder] -= wei
         return transfers
 
-    async def _execute(
-        self, calls: Calls, what: str, fees: Fees | None = None
-    ) -> list[tuple[str, Call]]:
+    async def _send_in_waves(
+        self, calls: CallsByAccount, description: str, fees: Fees | None = None
+    ) -> list[tuple[str, TransactionCall]]:
         """Send calls in waves that fit a transaction pool, and return the included ones
         with their senders. Without `fees`, each wave offers the current gas price.
         """
         queues = ([(account, call) for call in own] for account, own in calls.items())
-        turns = [turn for row in zip_longest(*queues) for turn in row if turn]
+        interleaved = [turn for row in zip_longest(*queues) for turn in row if turn]
         most = self._nodes.limits.pending_per_account or PENDING_PER_ACCOUNT_MAX
-        done: list[tuple[str, Call]] = []
-        total = len(turns)
-        while turns:
-            self._progress(f"{what}: {len(done)} of {total} transactions")
-            wave: Calls = {}
+        all_included: list[tuple[str, TransactionCall]] = []
+        total = len(interleaved)
+        while interleaved:
+            self._progress(
+                f"{description}: {len(all_included)} of {total} transactions"
+            )
+            wave: CallsByAccount = {}
             count = 0
-            for account, call in turns[:PENDING_MAX]:
+            for account, call in interleaved[:PENDING_MAX]:
                 if len(wave.setdefault(account, [])) == most:
                     break
                 wave[account].append(call)
                 count += 1
-            offered = fees or modest_fees(await read_fees(self._nodes))
-            if not (included := await self._send(wave, offered)):
+            offered = fees or low_priority_fees(await read_fees(self._nodes))
+            if not (included := await self._send_wave(wave, offered)):
                 break
-            done, turns = done + included, turns[count:]
-        return done
+            all_included, interleaved = all_included + included, interleaved[count:]
+        return all_included
 
-    async def _send(self, wave: Calls, fees: Fees) -> list[tuple[str, Call]]:
+    async def _send_wave(
+        self, wave: CallsByAccount, fees: Fees
+    ) -> list[tuple[str, TransactionCall]]:
         """Send calls from each account's first unused nonce, and return the included
         ones. That nonce replaces a transaction that is stuck at a lower gas price.
         """
@@ -164,56 +190,62 @@ class Refund:
             for account, calls in wave.items()
             for nonce, call in enumerate(calls, self._nonces[account.address])
         ]
-        sends = [(SEND, (signed.raw,)) for _, _, signed in planned]
+        sends = [(SEND_METHOD, (signed.raw,)) for _, _, signed in planned]
         results = await self._nodes.batch(0, sends)
         ends = {account.address: self._nonces[account.address] for account in wave}
         accepted = []
         for (address, call, signed), result in zip(planned, results, strict=True):
             is_refused = isinstance(result, RpcRefusal)
-            if is_refused and not says(str(result).lower(), DUPLICATE_ERRORS):
+            if is_refused and not contains_any(str(result).lower(), DUPLICATE_ERRORS):
                 self._refusal = f"the chain refuses a transaction: {result}"
             elif ends[address] == signed.nonce:
                 ends[address] += 1
                 accepted.append((address, call, signed.nonce))
-        await self._wait_for(ends)
+        await self._wait_for_nonces(ends)
         return [(a, call) for a, call, nonce in accepted if nonce < self._nonces[a]]
 
     async def _wait_for_pending(self, addresses: Sequence[str]) -> bool:
-        ends = await read_numbers(self._nodes, 0, NONCE, addresses, "pending")
-        return await self._wait_for(dict(zip(addresses, ends, strict=True)))
+        ends = await read_account_values(
+            self._nodes, 0, NONCE_METHOD, addresses, "pending"
+        )
+        return await self._wait_for_nonces(dict(zip(addresses, ends, strict=True)))
 
-    async def _wait_for(self, ends: Mapping[str, int]) -> bool:
+    async def _wait_for_nonces(self, ends: Mapping[str, int]) -> bool:
         """Wait until each address has reached a nonce. Return False if the chain
-        includes none of the awaited transactions for STILL_S seconds.
+        includes none of the awaited transactions for STALL_TIMEOUT_S seconds.
         """
         waiting, before, moved_s = list(ends), -1, time.monotonic()
         while True:
-            nonces = await read_numbers(self._nodes, 0, NONCE, waiting)
+            nonces = await read_account_values(self._nodes, 0, NONCE_METHOD, waiting)
             self._nonces.update(zip(waiting, nonces, strict=True))
             waiting = [one for one in waiting if self._nonces[one] < ends[one]]
-            if not (left := sum(ends[one] - self._nonces[one] for one in waiting)):
+            if not (
+                pending_count := sum(ends[one] - self._nonces[one] for one in waiting)
+            ):
                 return True
-            if left != before:
-                before, moved_s = left, time.monotonic()
-                self._progress(f"returning funds: waiting for {left} transactions")
-            elif time.monotonic() - moved_s > STILL_S:
+            if pending_count != before:
+                before, moved_s = pending_count, time.monotonic()
+                self._progress(
+                    f"returning funds: waiting for {pending_count} transactions"
+                )
+            elif time.monotonic() - moved_s > STALL_TIMEOUT_S:
                 return False
             await asyncio.sleep(POLL_S)
 
 
-async def used_accounts(nodes: Nodes, seed: str, count: int) -> list[Account]:
+async def used_accounts(nodes: NodeClient, seed: str, count: int) -> list[Account]:
     """Return the accounts of a seed that have money or have sent a transaction. The
     numbers from -1 to `count` are searched, and more while the last one is used.
     """
     used: list[Account] = []
     numbers = range(-1, count + 1)
     while True:
-        accounts = [Account.derived(seed, number) for number in numbers]
+        accounts = [Account.from_seed(seed, number) for number in numbers]
         addresses = [account.address for account in accounts]
         balances = await balances_of(nodes, addresses)
-        nonces = await read_numbers(nodes, 0, NONCE, addresses)
+        nonces = await read_account_values(nodes, 0, NONCE_METHOD, addresses)
         states = zip(accounts, balances, nonces, strict=True)
         used += [account for account, wei, nonce in states if wei or nonce]
         if not (balances[-1] or nonces[-1]):
             return used
-        numbers = range(numbers.stop, numbers.stop + SEARCH_STEP)
+        numbers = range(numbers.stop, numbers.stop + ACCOUNT_SEARCH_STEP)

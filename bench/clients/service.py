@@ -6,14 +6,14 @@ Users fail over between edge servers or load balancers by the rule in `failover`
 from collections.abc import Mapping
 from functools import partial
 
-from chandlery.bench.clients.failover import Endpoints, Health
-from chandlery.bench.clients.http import HttpClient, Reply
+from chandlery.bench.clients.failover import Endpoints, HealthChecker
+from chandlery.bench.clients.http import HttpClient, JsonResponse
 from chandlery.bench.results.descriptor import Descriptor
 
 HEALTH_PATH = "/health"
 
 
-class Entrances(Endpoints):
+class ServiceEndpoints(Endpoints):
     """The public addresses of a service. `http` sends their health checks."""
 
     def __init__(
@@ -51,28 +51,28 @@ class ServiceClient:
         self.http = HttpClient(urls, client, headers)
         # Health checks have their own connections, so that they do not queue behind
         # users' requests.
-        self.checks = HttpClient(urls, client, headers)
-        self.entrances = Entrances(descriptor, self.checks, health_path)
-        self.asks_first = asks_first
-        self._health = Health(self.entrances)
+        self.health_http = HttpClient(urls, client, headers)
+        self.endpoints = ServiceEndpoints(descriptor, self.health_http, health_path)
+        self.prefers_first_endpoint = asks_first
+        self._health_checker = HealthChecker(self.endpoints)
 
     async def open(self) -> None:
         """Make the connection pools and start the health checks."""
         await self.http.open()
-        await self.checks.open()
-        self._health.open()
+        await self.health_http.open()
+        self._health_checker.open()
 
     async def close(self) -> None:
         """Close all connections."""
-        await self._health.close()
-        await self.checks.close()
+        await self._health_checker.close()
+        await self.health_http.close()
         await self.http.close()
 
-    def home_of(self, customer: int) -> int:
+    def preferred_endpoint(self, customer: int) -> int:
         """Return the index of the entrance that a user prefers. With several geographic
         sites, the nearest entrance is listed first. Otherwise users are spread evenly.
         """
-        return 0 if self.asks_first else customer % len(self.entrances.urls)
+        return 0 if self.prefers_first_endpoint else customer % len(self.endpoints.urls)
 
     async def request(
         self,
@@ -84,12 +84,12 @@ class ServiceClient:
         headers: Mapping[str, str] | None = None,
         is_write: bool = False,
         expected_key: bytes = b"",
-    ) -> Reply:
+    ) -> JsonResponse:
         """Send a request to the entrance that the failover rule selects for this
         attempt. The other arguments are those of `HttpClient.request`.
         """
         send = partial(self._send, method, path, body, headers, is_write, expected_key)
-        return await self.entrances.attempt(home, attempt, send)
+        return await self.endpoints.attempt(home, attempt, send)
 
     async def _send(
         self,
@@ -99,12 +99,12 @@ class ServiceClient:
         headers: Mapping[str, str] | None,
         is_write: bool,
         expected_key: bytes,
-        entrance: int,
-    ) -> Reply:
-        url = self.entrances.urls[entrance] + path
+        endpoint: int,
+    ) -> JsonResponse:
+        url = self.endpoints.urls[endpoint] + path
         reply = await self.http.request(
             method, url, body, headers, is_write, expected_key
         )
         if reply.status < 500:
-            self.entrances.heard(entrance)
+            self.endpoints.record_activity(endpoint)
         return reply

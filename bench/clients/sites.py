@@ -8,24 +8,24 @@ from typing import Any
 from chandlery.bench.clients.interface import (
     WHOLE_LOAD,
     Adapter,
-    Answer,
+    AttemptResult,
     Operation,
-    Progress,
-    Setup,
+    ProgressCallback,
+    SetupResult,
     Shard,
 )
 from chandlery.bench.results.samples import Audit
 from chandlery.bench.workload.schedule import (
     Session,
-    counted_inside,
-    customer_of,
-    customers_in,
-    plan_inside,
+    global_customer_number,
+    renumbered_shard_plan,
+    shard_customer_count,
     shard_of,
+    with_shard_customer,
 )
 
 
-class CustomersAbroad:
+class MultiSiteClient:
     """A composite client for customers at several geographic sites.
 
     Each site has its own adapter, and customers are assigned to sites round-robin by
@@ -35,60 +35,65 @@ class CustomersAbroad:
 
     def __init__(self, auditor: Adapter, places: Sequence[Adapter]) -> None:
         self._auditor = auditor
-        self._places = places
+        self._site_adapters = places
         self.reads = auditor.reads
 
     async def open(self) -> None:
         """Open the client of every site, and the client that checks stored writes."""
         await self._auditor.open()
-        await asyncio.gather(*(place.open() for place in self._places))
+        await asyncio.gather(*(place.open() for place in self._site_adapters))
 
     async def close(self) -> None:
         """Close all connections."""
-        everybody = (*self._places, self._auditor)
-        await asyncio.gather(*(one.close() for one in everybody))
+        adapters = (*self._site_adapters, self._auditor)
+        await asyncio.gather(*(one.close() for one in adapters))
 
     async def setup(
-        self, users: int, progress: Progress, earlier: Setup | None = None
-    ) -> Setup:
+        self, users: int, progress: ProgressCallback, earlier: SetupResult | None = None
+    ) -> SetupResult:
         """Run the setup without delays, and pass its result to every site."""
         setup = await self._auditor.setup(users, progress, earlier)
         await self.join(setup, WHOLE_LOAD)
         return setup
 
-    async def join(self, setup: Setup, shard: Shard) -> None:
+    async def join(self, setup: SetupResult, shard: Shard) -> None:
         """Give every site the result of the setup."""
         assert shard == WHOLE_LOAD, "a generator of a pool serves only one site"
-        shards = [Shard(site, len(self._places)) for site in range(len(self._places))]
-        sites = zip(self._places, shards, strict=True)
+        shards = [
+            Shard(site, len(self._site_adapters))
+            for site in range(len(self._site_adapters))
+        ]
+        sites = zip(self._site_adapters, shards, strict=True)
         await asyncio.gather(*(site.join(setup, own) for site, own in sites))
 
-    async def announce(self, plan: Sequence[Session], progress: Progress) -> None:
+    async def announce(
+        self, plan: Sequence[Session], progress: ProgressCallback
+    ) -> None:
         """Learn the sessions of the whole trial."""
         await self._auditor.announce(plan, progress)
 
     async def catalogue(self) -> Sequence[Any]:
         """Load the shop's catalogue in every client, and return the designs on sale."""
-        clients: list[Any] = [self._auditor, *self._places]
-        found = await asyncio.gather(*(client.catalogue() for client in clients))
-        return list(found[0])
+        clients: list[Any] = [self._auditor, *self._site_adapters]
+        catalogues = await asyncio.gather(*(client.catalogue() for client in clients))
+        return list(catalogues[0])
 
     async def provision(
-        self, plan: Sequence[Session], customers: int, progress: Progress
+        self, plan: Sequence[Session], customers: int, progress: ProgressCallback
     ) -> dict[str, float]:
         """Create each site's customers, one site after another. Doing so concurrently
         would cause nonce conflicts, because all sites are funded from the same
         accounts.
         """
         figures: dict[str, float] = {}
-        count = len(self._places)
-        for site, place in enumerate(self._places):
-            visits = plan_inside(plan, site, count)
-            if not visits[:1]:
+        count = len(self._site_adapters)
+        for site, adapter in enumerate(self._site_adapters):
+            site_sessions = renumbered_shard_plan(plan, site, count)
+            if not site_sessions[:1]:
                 continue
-            inside = customers_in(customers, site, count)
+            site_customers = shard_customer_count(customers, site, count)
             for name, value in (
-                await place.provision(visits, inside, progress)
+                await adapter.provision(site_sessions, site_customers, progress)
             ).items():
                 figures[name] = figures.get(name, 0.0) + value
         self._auditor.adopt(self.accounts())
@@ -96,10 +101,10 @@ class CustomersAbroad:
 
     def accounts(self) -> dict[str, int]:
         """Map the accounts of all sites to their global customer numbers."""
-        count = len(self._places)
+        count = len(self._site_adapters)
         return {
-            name: customer_of(inside, site, count)
-            for site, place in enumerate(self._places)
+            name: global_customer_number(inside, site, count)
+            for site, place in enumerate(self._site_adapters)
             for name, inside in place.accounts().items()
         }
 
@@ -109,15 +114,20 @@ class CustomersAbroad:
         """
         self._auditor.adopt(accounts)
 
-    async def perform(self, operation: Operation) -> Answer:
+    async def perform(self, operation: Operation) -> AttemptResult:
         """Make one attempt at an operation from the customer's site."""
-        count = len(self._places)
+        count = len(self._site_adapters)
         site = shard_of(operation.session.customer, count)
-        inside = replace(operation, session=counted_inside(operation.session, count))
+        site_operation = replace(
+            operation, session=with_shard_customer(operation.session, count)
+        )
         try:
-            return await self._places[site].perform(inside)
+            return await self._site_adapters[site].perform(site_operation)
         finally:
-            operation.accepted_ns, operation.key = inside.accepted_ns, inside.key
+            operation.accepted_ns, operation.key = (
+                site_operation.accepted_ns,
+                site_operation.key,
+            )
 
     async def audit(self) -> Audit:
         """Read back the stored writes."""
@@ -125,12 +135,12 @@ class CustomersAbroad:
 
     def observations(self) -> list[dict[str, Any]]:
         """Return the extra data that the clients collected, such as blocks."""
-        seen = [
+        site_lines = [
             line
-            for place in self._places
+            for place in self._site_adapters
             for line in place.observations()
             # Skip the records that describe blocks, because `self._auditor` already
             # reports every block.
             if "final_ns" not in line
         ]
-        return [*self._auditor.observations(), *seen]
+        return [*self._auditor.observations(), *site_lines]

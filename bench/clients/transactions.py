@@ -5,20 +5,25 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.clients.interface import Progress
-from chandlery.bench.clients.nodes import Nodes, RpcRefusal, all_reach
-from chandlery.bench.clients.wallets import Account, Call, Fees, Signed
-from chandlery.bench.clients.watcher import Watcher
+from chandlery.bench.clients.interface import ProgressCallback
+from chandlery.bench.clients.nodes import NodeClient, RpcRefusal, wait_for_all_nodes
+from chandlery.bench.clients.wallets import (
+    Account,
+    Fees,
+    SignedTransaction,
+    TransactionCall,
+)
+from chandlery.bench.clients.watcher import BlockWatcher
 from chandlery.bench.errors import BenchError
-from chandlery.common.documents import Unreadable, read_json
-from chandlery.common.keystore import private_keys
+from chandlery.common.documents import UnreadableInputError, read_json
+from chandlery.common.keystore import parse_private_keys
 
 # Nodes use these error texts for a transaction that they already have.
 DUPLICATE_ERRORS = (
     *("already known", "alreadyknown"),
     *("already imported", "known transaction"),
 )
-USED_NONCE = ("nonce too low", "nonce is too low", "oldnonce")
+USED_NONCE_ERRORS = ("nonce too low", "nonce is too low", "oldnonce")
 PERMANENT_ERRORS = (
     "insufficient funds",
     "intrinsic gas",
@@ -28,7 +33,7 @@ PERMANENT_ERRORS = (
 # The maximum fee is this many times the initial gas price, because the gas price rises
 # when blocks are full.
 FEE_HEADROOM = 50
-PURSE_WEI = 5 * 10**18
+USER_BALANCE_WEI = 5 * 10**18
 """The money of each user on a chain that the benchmark started."""
 GAS_MARGIN = 1.3
 FINAL_TIMEOUT_S = 120.0
@@ -36,14 +41,14 @@ FINAL_TIMEOUT_S = 120.0
 PROVISION_BATCH = 200
 
 
-async def read_fees(nodes: Nodes) -> Fees:
+async def read_fees(nodes: NodeClient) -> Fees:
     """Return the chain id and a fee limit with headroom for rising gas prices."""
-    chain_id = int(await nodes.anywhere("eth_chainId"), 16)
-    price = int(await nodes.anywhere("eth_gasPrice"), 16)
-    newest = await nodes.anywhere("eth_getBlockByNumber", "latest", False)
+    chain_id = int(await nodes.call_any_node("eth_chainId"), 16)
+    price = int(await nodes.call_any_node("eth_gasPrice"), 16)
+    newest = await nodes.call_any_node("eth_getBlockByNumber", "latest", False)
     if "baseFeePerGas" not in newest:  # the chain predates the London fork
         return Fees(chain_id, price, None)
-    priority = int(await nodes.anywhere("eth_maxPriorityFeePerGas"), 16)
+    priority = int(await nodes.call_any_node("eth_maxPriorityFeePerGas"), 16)
     # Cap the priority fee at the maximum fee. Some nodes suggest a priority fee even
     # when gas is free.
     most = price * FEE_HEADROOM
@@ -53,12 +58,12 @@ async def read_fees(nodes: Nodes) -> Fees:
 def read_funders(path: Path) -> list[Account]:
     """Read the funded accounts from a file in any of the common formats."""
     try:
-        return [Account(key) for key in private_keys(read_json(path), str(path))]
-    except Unreadable as error:
+        return [Account(key) for key in parse_private_keys(read_json(path), str(path))]
+    except UnreadableInputError as error:
         raise BenchError(str(error)) from None
 
 
-async def nonces_of(nodes: Nodes, accounts: Sequence[Account]) -> list[int]:
+async def nonces_of(nodes: NodeClient, accounts: Sequence[Account]) -> list[int]:
     """Return the next nonce of each account."""
     calls: list[tuple[str, tuple[Any, ...]]] = [
         ("eth_getTransactionCount", (account.address, "pending"))
@@ -71,7 +76,7 @@ async def nonces_of(nodes: Nodes, accounts: Sequence[Account]) -> list[int]:
     return [int(result, 16) for result in results]
 
 
-def call_request(sender: Account, call: Call) -> dict[str, str]:
+def call_request(sender: Account, call: TransactionCall) -> dict[str, str]:
     """Return a transaction as the parameter of eth_call or eth_estimateGas."""
     request = {
         "from": sender.address,
@@ -81,22 +86,26 @@ def call_request(sender: Account, call: Call) -> dict[str, str]:
     return request | {"to": "0x" + call.to.hex()} if call.to else request
 
 
-async def estimate_gas(nodes: Nodes, sender: Account, call: Call) -> int:
+async def estimate_gas(
+    nodes: NodeClient, sender: Account, call: TransactionCall
+) -> int:
     """Return the gas that a call uses now. Raises RpcRefusal if it reverts."""
-    return int(await nodes.anywhere("eth_estimateGas", call_request(sender, call)), 16)
+    return int(
+        await nodes.call_any_node("eth_estimateGas", call_request(sender, call)), 16
+    )
 
 
-def says(words: str, phrases: Sequence[str]) -> bool:
+def contains_any(words: str, phrases: Sequence[str]) -> bool:
     """Return whether a node's error text contains one of the phrases."""
     return any(phrase in words for phrase in phrases)
 
 
 async def send_transactions(
-    nodes: Nodes,
-    watcher: Watcher,
-    transactions: Sequence[Signed],
+    nodes: NodeClient,
+    watcher: BlockWatcher,
+    transactions: Sequence[SignedTransaction],
     what: str,
-    progress: Progress,
+    progress: ProgressCallback,
 ) -> None:
     """Send transactions and wait until every node has them in a final block. Raises
     BenchError if one is refused, reverts or times out. The senders must take turns in
@@ -107,15 +116,15 @@ async def send_transactions(
     size = min(PROVISION_BATCH, pending * senders)
     for first in range(0, len(transactions), size):
         chunk = transactions[first : first + size]
-        waiting = [watcher.expect(signed.digest) for signed in chunk]
+        waiting = [watcher.expect_receipt(signed.digest) for signed in chunk]
         calls: list[tuple[str, tuple[Any, ...]]] = [
             ("eth_sendRawTransaction", (signed.raw,)) for signed in chunk
         ]
         for signed, result in zip(chunk, await nodes.batch(0, calls), strict=True):
             # A transaction is sent twice if the node cut off its answer to the batch.
             if isinstance(result, RpcRefusal) and not (
-                says(str(result).lower(), DUPLICATE_ERRORS)
-                or await watcher.look_up(0, signed.digest)
+                contains_any(str(result).lower(), DUPLICATE_ERRORS)
+                or await watcher.look_up_receipt(0, signed.digest)
             ):
                 raise BenchError(f"the chain refuses a transaction: {result}")
         try:
@@ -129,5 +138,5 @@ async def send_transactions(
             ) from None
         if not all(final.succeeded for final in finals):
             raise BenchError(f"a transaction reverted while {what}")
-        await all_reach(nodes, max(final.block for final in finals))
+        await wait_for_all_nodes(nodes, max(final.block for final in finals))
         progress(f"{first + len(chunk)} of {len(transactions)} {what}")

@@ -31,7 +31,7 @@ TRANSFER_GAS = 21_000
 # memory.
 SIGNED_AHEAD_MAX = 100_000
 FINAL_KEPT_MAX = 10_000
-Items = Sequence[int | bytes | list[bytes]]  # a transaction's RLP fields
+RlpItems = Sequence[int | bytes | list[bytes]]  # a transaction's RLP fields
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class Fees:
 
 
 @dataclass(frozen=True, slots=True)
-class Signed:
+class SignedTransaction:
     """A signed transaction: its bytes and its hash, as 0x hex for JSON-RPC."""
 
     raw: str
@@ -65,7 +65,7 @@ class Account:
         self.address = "0x" + self.address_bytes.hex()
 
     @classmethod
-    def derived(cls, seed: str, number: int) -> "Account":
+    def from_seed(cls, seed: str, number: int) -> "Account":
         """Derive the account with this number from a seed."""
         return cls(keccak256(f"{seed}/{number}".encode()))
 
@@ -77,31 +77,43 @@ class Account:
         """Return the account, with its private key, as a row of accounts.json."""
         return {"address": self.address, "private_key": "0x" + self._secret.hex()}
 
-    def sign(self, fees: Fees, nonce: int, call: "Call") -> Signed:
+    def sign(
+        self, fees: Fees, nonce: int, call: "TransactionCall"
+    ) -> SignedTransaction:
         """Sign one transaction."""
-        what: Items = [fees.max_fee, call.gas, call.to, call.value, call.data]
+        call_fields: RlpItems = [fees.max_fee, call.gas, call.to, call.value, call.data]
         # Legacy transaction (EIP-155): the chain id is part of the signed payload, and
         # is also encoded in the signature's v value.
         if fees.priority_fee is None:
-            payload = _encode([nonce, *what, fees.chain_id, 0, 0])
+            payload = _rlp_encode_fields([nonce, *call_fields, fees.chain_id, 0, 0])
             parity, r, s = self._signature(payload)
-            raw = _encode([nonce, *what, 35 + 2 * fees.chain_id + parity, r, s])
+            raw = _rlp_encode_fields(
+                [nonce, *call_fields, 35 + 2 * fees.chain_id + parity, r, s]
+            )
         else:
-            fields: Items = [fees.chain_id, nonce, fees.priority_fee, *what, []]
-            payload = DYNAMIC_FEE_TYPE + _encode(fields)
-            raw = DYNAMIC_FEE_TYPE + _encode([*fields, *self._signature(payload)])
+            fields: RlpItems = [
+                fees.chain_id,
+                nonce,
+                fees.priority_fee,
+                *call_fields,
+                [],
+            ]
+            payload = DYNAMIC_FEE_TYPE + _rlp_encode_fields(fields)
+            raw = DYNAMIC_FEE_TYPE + _rlp_encode_fields(
+                [*fields, *self._signature(payload)]
+            )
         digest = "0x" + keccak256(raw).hex()
-        return Signed("0x" + raw.hex(), digest, nonce, self.address)
+        return SignedTransaction("0x" + raw.hex(), digest, nonce, self.address)
 
     def _signature(self, payload: bytes) -> list[int]:
         """Sign a payload and return the y parity, r and s."""
-        made = secp256k1.sign(keccak256(payload), self._secret)
-        r, s = made[:32], made[32:64]
-        return [made[64], int.from_bytes(r, "big"), int.from_bytes(s, "big")]
+        signature = secp256k1.sign(keccak256(payload), self._secret)
+        r, s = signature[:32], signature[32:64]
+        return [signature[64], int.from_bytes(r, "big"), int.from_bytes(s, "big")]
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class TransactionCall:
     """The content of a transaction: `to` is 20 bytes, `value` in wei."""
 
     to: bytes
@@ -110,7 +122,7 @@ class Call:
     gas: int
 
 
-def _encode(fields: Items) -> bytes:
+def _rlp_encode_fields(fields: RlpItems) -> bytes:
     return rlp.encode_list(
         rlp.encode_int(field) if isinstance(field, int) else rlp.encode(field)
         for field in fields
@@ -118,11 +130,11 @@ def _encode(fields: Items) -> bytes:
 
 
 # Identifies a step by its session number and its index within the session.
-Key = tuple[int, int]
-MakeCall = Callable[[Session, int], Call]
+StepKey = tuple[int, int]
+CallFactory = Callable[[Session, int], TransactionCall]
 
 
-def _due_s(session: Session) -> Iterator[float]:
+def _step_start_times_s(session: Session) -> Iterator[float]:
     """Return the start times of a session's steps, assuming zero latency."""
     thinking_s = (step.think_ms / 1000 for step in session.steps[1:])
     return accumulate(thinking_s, initial=session.start_s)
@@ -133,25 +145,29 @@ class Wallets:
 
     def __init__(self, accounts: Sequence[Account], fees: Fees) -> None:
         self.accounts = list(accounts)
-        self.numbers = {account.address: n for n, account in enumerate(accounts)}
+        self.customer_by_address = {
+            account.address: n for n, account in enumerate(accounts)
+        }
         self._fees = fees
         self._next_nonce = [0] * len(self.accounts)
-        self._signed: dict[Key, Signed] = {}
-        self._used: dict[Key, Signed] = {}
-        self._keys: dict[str, Key] = {}
-        self._unresolved: list[dict[int, Signed]] = [{} for _ in self.accounts]
-        self._sent: dict[str, set[int]] = {}
-        self._final: deque[str] = deque()
-        self._under_way: Counter[str] = Counter()
+        self._presigned: dict[StepKey, SignedTransaction] = {}
+        self._assigned: dict[StepKey, SignedTransaction] = {}
+        self._step_by_hash: dict[str, StepKey] = {}
+        self._unresolved: list[dict[int, SignedTransaction]] = [
+            {} for _ in self.accounts
+        ]
+        self._accepted_by: dict[str, set[int]] = {}
+        self._finalized: deque[str] = deque()
+        self._in_flight: Counter[str] = Counter()
         self.signed_count = 0
-        self.signed_anew = 0
+        self.resigned_count = 0
         self.signing_cpu_s = 0.0
 
-    def start_at(self, nonces: Sequence[int]) -> None:
+    def set_nonces(self, nonces: Sequence[int]) -> None:
         """Set each account's next nonce, as read from the chain."""
         self._next_nonce = list(nonces)
 
-    def sign_next(self, customer: int, call: Call) -> Signed:
+    def sign_next(self, customer: int, call: TransactionCall) -> SignedTransaction:
         """Sign a transaction that is not in the load's schedule, using the customer's
         next nonce.
         """
@@ -159,8 +175,8 @@ class Wallets:
         self._next_nonce[customer] += 1
         return signed
 
-    def sign_plan(
-        self, plan: Sequence[Session], writes: Sequence[str], make_call: MakeCall
+    def presign_plan(
+        self, plan: Sequence[Session], writes: Sequence[str], make_call: CallFactory
     ) -> None:
         """Sign the first SIGNED_AHEAD_MAX scheduled transactions in advance.
 
@@ -171,97 +187,99 @@ class Wallets:
         planned = (
             (due_s, session, position)
             for session in plan
-            for position, due_s in enumerate(_due_s(session))
+            for position, due_s in enumerate(_step_start_times_s(session))
             if session.steps[position].operation in writes
         )
         first = sorted(islice(planned, SIGNED_AHEAD_MAX), key=lambda one: one[0])
         nonces = list(self._next_nonce)
         for _, session, position in first:
-            self._signed[session.number, position] = self._sign(
+            self._presigned[session.number, position] = self._sign(
                 session.customer, nonces[session.customer], make_call(session, position)
             )
             nonces[session.customer] += 1
 
     def transaction(
-        self, session: Session, position: int, make_call: MakeCall
-    ) -> Signed:
+        self, session: Session, position: int, make_call: CallFactory
+    ) -> SignedTransaction:
         """Return the signed transaction for a session's step. Retries of the step get
         the same transaction.
         """
         key = (session.number, position)
-        if key in self._used:
-            return self._used[key]
+        if key in self._assigned:
+            return self._assigned[key]
         customer = session.customer
-        self._give_up_unsent(customer)
+        self._discard_unsent(customer)
         nonce = self._next_nonce[customer]
-        signed = self._signed.get(key)
+        signed = self._presigned.get(key)
         if signed is None or signed.nonce != nonce:
-            self.signed_anew += signed is not None
+            self.resigned_count += signed is not None
             signed = self._sign(customer, nonce, make_call(session, position))
         self._next_nonce[customer] += 1
-        self._used[key] = signed
-        self._keys[signed.digest] = key
+        self._assigned[key] = signed
+        self._step_by_hash[signed.digest] = key
         self._unresolved[customer][nonce] = signed
         return signed
 
     @contextmanager
-    def attempt(self, signed: Signed) -> Iterator[None]:
+    def attempt(self, signed: SignedTransaction) -> Iterator[None]:
         """Reserve a transaction's nonce while the transaction is being sent.
 
         A customer can have several concurrent sessions. Without the reservation,
         another session could reuse the nonce.
         """
-        self._under_way[signed.digest] += 1
+        self._in_flight[signed.digest] += 1
         try:
             yield
         finally:
-            self._under_way[signed.digest] -= 1
-            if not self._under_way[signed.digest]:
-                del self._under_way[signed.digest]
+            self._in_flight[signed.digest] -= 1
+            if not self._in_flight[signed.digest]:
+                del self._in_flight[signed.digest]
 
-    def sent(self, signed: Signed, node: int | None = None) -> None:
+    def mark_sent(self, signed: SignedTransaction, node: int | None = None) -> None:
         """Record that `node` accepted a transaction. Pass None if the transaction was
         sent but it is unknown whether any node accepted it.
         """
-        accepted = self._sent.setdefault(signed.digest, set())
+        accepted = self._accepted_by.setdefault(signed.digest, set())
         if node is not None:
             accepted.add(node)
 
-    def resolved(self, customer: int, signed: Signed) -> str | None:
+    def mark_resolved(self, customer: int, signed: SignedTransaction) -> str | None:
         """Record that a transaction is final or never will be.
 
         Only the last FINAL_KEPT_MAX such transactions are remembered. If this call
         evicts the oldest one, its hash is returned.
         """
         if self._unresolved[customer].pop(signed.nonce, None) is not None:
-            self._final.append(signed.digest)
-        if len(self._final) <= FINAL_KEPT_MAX:
+            self._finalized.append(signed.digest)
+        if len(self._finalized) <= FINAL_KEPT_MAX:
             return None
-        oldest = self._final.popleft()
-        self._sent.pop(oldest, None)
-        if (key := self._keys.pop(oldest, None)) is not None:
-            self._used.pop(key, None)
-            self._signed.pop(key, None)
+        oldest = self._finalized.popleft()
+        self._accepted_by.pop(oldest, None)
+        if (key := self._step_by_hash.pop(oldest, None)) is not None:
+            self._assigned.pop(key, None)
+            self._presigned.pop(key, None)
         return oldest
 
-    def rebroadcast(
+    def pending_to_resend(
         self, customer: int, before_nonce: int, node: int | None = None
-    ) -> list[Signed]:
+    ) -> list[SignedTransaction]:
         """Return the customer's pending transactions below `before_nonce`, in nonce
         order. If `node` is given, leave out those that the node has already accepted.
         """
         waiting = self._unresolved[customer]
         earlier = [waiting[nonce] for nonce in sorted(waiting) if nonce < before_nonce]
-        return [one for one in earlier if node not in self._sent.get(one.digest, ())]
+        return [
+            one for one in earlier if node not in self._accepted_by.get(one.digest, ())
+        ]
 
-    def is_waited_for(self, session: Session, position: int) -> bool:
+    def is_awaiting_receipt(self, session: Session, position: int) -> bool:
         """Return whether this step of the session sent a transaction without a receipt
         so far, although the same customer has since signed a later one.
 
         The earlier transaction may never have reached a node. The client therefore
         resends it with the later one, so that no nonce is missing.
         """
-        signed = self._used.get((session.number, position))
+        signed = self._assigned.get((session.number, position))
         waiting = self._unresolved[session.customer]
         return (
             signed is not None
@@ -269,21 +287,23 @@ class Wallets:
             and any(nonce > signed.nonce for nonce in waiting)
         )
 
-    def _give_up_unsent(self, customer: int) -> None:
+    def _discard_unsent(self, customer: int) -> None:
         """Discard a customer's newest transactions if they certainly reached no node,
         so that their nonces can be reused.
         """
         waiting = self._unresolved[customer]
         while last := waiting.get(self._next_nonce[customer] - 1):
-            if last.digest in self._sent or last.digest in self._under_way:
+            if last.digest in self._accepted_by or last.digest in self._in_flight:
                 return
             del waiting[last.nonce]
             # Forget the transaction, so that a retry of its step is signed with a new
             # nonce.
-            self._used.pop(self._keys.pop(last.digest), None)
+            self._assigned.pop(self._step_by_hash.pop(last.digest), None)
             self._next_nonce[customer] = last.nonce
 
-    def _sign(self, customer: int, nonce: int, call: Call) -> Signed:
+    def _sign(
+        self, customer: int, nonce: int, call: TransactionCall
+    ) -> SignedTransaction:
         began_ns = time.thread_time_ns()
         signed = self.accounts[customer].sign(self._fees, nonce, call)
         self.signing_cpu_s += (time.thread_time_ns() - began_ns) / 1e9

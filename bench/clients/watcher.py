@@ -26,20 +26,20 @@ import aiohttp
 import orjson
 
 from chandlery.bench.clients.http import RequestFailed
-from chandlery.bench.clients.nodes import Nodes, RpcRefusal
+from chandlery.bench.clients.nodes import NodeClient, RpcRefusal
 from chandlery.bench.clients.receipts import BlockReader
 from chandlery.bench.errors import BenchError
 
-OBSERVER_LAGS = "observer_lags_ms"
+OBSERVER_LAGS_KEY = "observer_lags_ms"
 """The key of the observation that lists [lag in ms, number of own transactions]."""
-RECONNECT_S = 0.5
+RECONNECT_DELAY_S = 0.5
 FIRST_NODE_TIMEOUT_S = 30.0
 MESSAGE_BYTES_MAX = 8 << 20
 BLOCKS_BEHIND_MAX = 10_000
 HEADS_KEPT_MAX = 64  # Older headers are fetched again when their turn comes.
 # When a block arrives, wake this many waiting client sessions per event loop iteration.
 # Resuming a session takes a few tenths of a millisecond.
-WOKEN_TOGETHER = 3
+WAKE_BATCH_SIZE = 3
 # Time limit for waking client sessions gradually after their block arrives. The
 # remaining sessions are then woken together, because on a busy chain the next block is
 # already due.
@@ -59,14 +59,14 @@ class FinalTransaction:
     final_ns: int
 
 
-class Watcher:
+class BlockWatcher:
     """Watches all nodes for new blocks, and resolves a future when an expected
     transaction becomes final.
     """
 
-    def __init__(self, nodes: Nodes) -> None:
+    def __init__(self, nodes: NodeClient) -> None:
         self._nodes = nodes
-        self._expected: dict[str, asyncio.Future[FinalTransaction]] = {}
+        self._receipt_futures: dict[str, asyncio.Future[FinalTransaction]] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self._session: aiohttp.ClientSession | None = None
         self._lock = asyncio.Lock()
@@ -81,22 +81,22 @@ class Watcher:
         self.height = -1
         # The highest block number announced by any node, even if its receipts are not
         # read yet.
-        self.shown = -1
-        self.reached = [-1] * len(nodes.urls)
+        self.highest_receipt_block = -1
+        self.node_heights = [-1] * len(nodes.urls)
         """The highest block number that each node is known to have."""
-        self.opened_at = 0
+        self.opening_height = 0
         self.blocks: list[dict[str, Any]] = []
         self.connected = asyncio.Event()
 
     async def open(self) -> None:
         """Start watching for blocks, and return once at least one node is connected."""
-        self.height = int(await self._nodes.anywhere("eth_blockNumber"), 16)
-        self.opened_at = self.height
+        self.height = int(await self._nodes.call_any_node("eth_blockNumber"), 16)
+        self.opening_height = self.height
         self._session = aiohttp.ClientSession()
         self._tasks = [
             asyncio.create_task(work(node))
             for node in range(len(self._nodes.urls))
-            for work in (self._follow, self._read_announced)
+            for work in (self._watch_node, self._read_announced)
         ]
         try:
             async with asyncio.timeout(FIRST_NODE_TIMEOUT_S):
@@ -114,20 +114,20 @@ class Watcher:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if self._session is not None:
             await self._session.close()
-        for future in self._expected.values():
+        for future in self._receipt_futures.values():
             future.cancel()
 
-    def expect(self, digest: str) -> asyncio.Future[FinalTransaction]:
+    def expect_receipt(self, digest: str) -> asyncio.Future[FinalTransaction]:
         """Return the future for a transaction's receipt, creating it on first use."""
-        future = self._expected.get(digest)
+        future = self._receipt_futures.get(digest)
         if future is None:
             future = asyncio.get_running_loop().create_future()
-            self._expected[digest] = future
+            self._receipt_futures[digest] = future
         return future
 
-    def forget(self, digest: str) -> None:
+    def forget_receipt(self, digest: str) -> None:
         """Drop a transaction's future and receipt once they are no longer needed."""
-        self._expected.pop(digest, None)
+        self._receipt_futures.pop(digest, None)
 
     def reset(self) -> None:
         """Discard what was observed so far, because the measured load begins."""
@@ -141,42 +141,42 @@ class Watcher:
         lags_ms = self._lags_ms.copy()
         if self._announced:
             lag_ms = _lag_ms(self._announced[0][1], time.monotonic_ns())
-            lags_ms[lag_ms] += sum(map(self._is_awaited, self._expected))
+            lags_ms[lag_ms] += sum(map(self._is_awaited, self._receipt_futures))
         histogram = [[lag, count] for lag, count in sorted(lags_ms.items()) if count]
-        return [*self.blocks, {OBSERVER_LAGS: histogram}]
+        return [*self.blocks, {OBSERVER_LAGS_KEY: histogram}]
 
     def _is_awaited(self, digest: str) -> bool:
-        future = self._expected.get(digest)
+        future = self._receipt_futures.get(digest)
         return future is not None and not future.done()
 
-    async def look_up(self, node: int, digest: str) -> bool:
+    async def look_up_receipt(self, node: int, digest: str) -> bool:
         """Ask a node for a transaction's receipt, in case its block was missed. Return
         True if the transaction is final.
         """
         receipt = await self._nodes.call(node, "eth_getTransactionReceipt", digest)
         if receipt is None:
             return False
-        self._note_reached(node, int(receipt["blockNumber"], 16))
-        self._resolve(receipt, time.monotonic_ns())
+        self._record_node_height(node, int(receipt["blockNumber"], 16))
+        self._resolve_receipt(receipt, time.monotonic_ns())
         return True
 
-    def _note_reached(self, node: int, number: int) -> None:
-        self.reached[node] = max(self.reached[node], number)
+    def _record_node_height(self, node: int, number: int) -> None:
+        self.node_heights[node] = max(self.node_heights[node], number)
 
-    async def _follow(self, node: int) -> None:
+    async def _watch_node(self, node: int) -> None:
         """Watch one node for new blocks, and reconnect after failures."""
         url = self._nodes.urls[node].replace("http", "ws", 1)
         while True:
             with suppress(aiohttp.ClientError, OSError, RequestFailed, RpcRefusal):
-                socket = await self._dial(url)
+                socket = await self._open_websocket(url)
                 if socket is None:
                     await self._poll(node)
                 else:
                     async with socket:
                         await self._subscribe(node, socket)
-            await asyncio.sleep(RECONNECT_S)
+            await asyncio.sleep(RECONNECT_DELAY_S)
 
-    async def _dial(self, url: str) -> aiohttp.ClientWebSocketResponse | None:
+    async def _open_websocket(self, url: str) -> aiohttp.ClientWebSocketResponse | None:
         """Open a WebSocket, or return None if the node does not support it."""
         assert self._session is not None
         try:
@@ -194,8 +194,8 @@ class Watcher:
         self.connected.set()
         while True:
             number = await self._nodes.call(node, "eth_blockNumber")
-            self._announce(node, {"number": number})
-            await asyncio.sleep(self._nodes.poll_s(node))
+            self._record_head(node, {"number": number})
+            await asyncio.sleep(self._nodes.poll_interval_s(node))
 
     async def _subscribe(
         self, node: int, socket: aiohttp.ClientWebSocketResponse
@@ -207,7 +207,7 @@ class Watcher:
         async for message in socket:
             if message.type not in (aiohttp.WSMsgType.TEXT, aiohttp.WSMsgType.BINARY):
                 return
-            self._nodes.heard(node)
+            self._nodes.record_activity(node)
             data = orjson.loads(message.data)
             if data.get("id") == 1:
                 if "error" in data:
@@ -215,13 +215,13 @@ class Watcher:
                 self.connected.set()
             head = data.get("params", {}).get("result")
             if isinstance(head, dict):
-                self._announce(node, head)
+                self._record_head(node, head)
 
-    def _announce(self, node: int, head: dict[str, Any]) -> None:
+    def _record_head(self, node: int, head: dict[str, Any]) -> None:
         """Note that a node has a block. A polled `head` holds only the number."""
         number, heads = int(head["number"], 16), self._heads[node]
-        self.shown = max(self.shown, number)
-        self._note_reached(node, number)
+        self.highest_receipt_block = max(self.highest_receipt_block, number)
+        self._record_node_height(node, number)
         if number <= self.height or (heads and heads[-1] == head):
             return
         if not self._announced or number > self._announced[-1][0]:
@@ -240,17 +240,17 @@ class Watcher:
             try:
                 await self._read_up_to(node, head)
             except (OSError, RequestFailed, RpcRefusal):
-                await self._until_responsive(node)
+                await self._wait_until_responsive(node)
                 continue
             if heads[0] is head:
                 heads.popleft()
 
-    async def _until_responsive(self, node: int) -> None:
+    async def _wait_until_responsive(self, node: int) -> None:
         """Wait until a node answers again. Reading from a hung node would hold the lock
         and delay the other nodes.
         """
         while True:
-            await asyncio.sleep(RECONNECT_S)
+            await asyncio.sleep(RECONNECT_DELAY_S)
             with suppress(OSError, RequestFailed, RpcRefusal):
                 async with asyncio.timeout(self._reader.timeout_s):
                     await self._nodes.call(node, "eth_blockNumber")
@@ -261,7 +261,7 @@ class Watcher:
         the node hangs, so that another node can continue.
         """
         number = int(head["number"], 16)
-        if number > self.height and (farther_s := self._nodes.farther_s(node)):
+        if number > self.height and (farther_s := self._nodes.extra_rtt_s(node)):
             # This node has a long round-trip time. Wait for a nearer node to announce
             # the same block, because the nearer node can deliver the receipts faster.
             await asyncio.sleep(farther_s)
@@ -274,12 +274,14 @@ class Watcher:
                 block, receipts, count = await self._reader.read(node, height, header)
                 self.height, final_ns = height, time.monotonic_ns()
                 seen_ns = self._first_seen_ns(height)
-                own = sum(self._is_awaited(r["transactionHash"]) for r in receipts)
-                self._lags_ms[_lag_ms(seen_ns, final_ns)] += own
-                self._note(node, block, count, final_ns, seen_ns)
+                awaited_count = sum(
+                    self._is_awaited(r["transactionHash"]) for r in receipts
+                )
+                self._lags_ms[_lag_ms(seen_ns, final_ns)] += awaited_count
+                self._record_block(node, block, count, final_ns, seen_ns)
             # Wake the waiting sessions outside the lock, so that another node's task
             # can read the next block meanwhile.
-            await self._tell(receipts, final_ns)
+            await self._deliver_receipts(receipts, final_ns)
 
     def _first_seen_ns(self, height: int) -> int:
         """Return when the block that was just read was first known to exist."""
@@ -288,7 +290,9 @@ class Watcher:
             seen_ns = self._announced.popleft()[1]
         return seen_ns
 
-    async def _tell(self, receipts: Sequence[dict[str, Any]], final_ns: int) -> None:
+    async def _deliver_receipts(
+        self, receipts: Sequence[dict[str, Any]], final_ns: int
+    ) -> None:
         """Resolve the futures of a block's transactions, all with the time `final_ns`.
 
         Each future wakes a client session. Waking all sessions together would delay
@@ -298,14 +302,16 @@ class Watcher:
         300 orders/s.
         """
         for count, receipt in enumerate(receipts):
-            is_pause = count and not count % WOKEN_TOGETHER
+            is_pause = count and not count % WAKE_BATCH_SIZE
             if is_pause and time.monotonic_ns() < final_ns + WAKE_TIME_MAX_NS:
                 await asyncio.sleep(0)
-            self._resolve(receipt, final_ns)
+            self._resolve_receipt(receipt, final_ns)
 
-    def _resolve(self, receipt: dict[str, Any], final_ns: int) -> None:
-        self.shown = max(self.shown, int(receipt["blockNumber"], 16))
-        future = self._expected.get(receipt["transactionHash"])
+    def _resolve_receipt(self, receipt: dict[str, Any], final_ns: int) -> None:
+        self.highest_receipt_block = max(
+            self.highest_receipt_block, int(receipt["blockNumber"], 16)
+        )
+        future = self._receipt_futures.get(receipt["transactionHash"])
         if future is not None and not future.done():
             future.set_result(
                 FinalTransaction(
@@ -316,7 +322,7 @@ class Watcher:
                 )
             )
 
-    def _note(
+    def _record_block(
         self, node: int, block: dict[str, Any], count: int, final_ns: int, seen_ns: int
     ) -> None:
         self.blocks.append(

@@ -18,46 +18,46 @@ from typing import Any
 
 import psutil
 
-from chandlery.bench.clients.control import machine_use
-from chandlery.bench.cluster.traffic import SentBytes
+from chandlery.bench.clients.control import machine_cpu_use
+from chandlery.bench.cluster.traffic import SentBytesCounter
 from chandlery.bench.errors import BenchError
-from chandlery.bench.faults.cgroups import Cgroups, no_cgroups
+from chandlery.bench.faults.cgroups import Cgroups, why_no_cgroups
 from chandlery.bench.faults.effects import drop_packets
 from chandlery.bench.load.actors import Actor, import_distributed
 from chandlery.bench.results.machine import machine_facts, package_versions
-from chandlery.bench.targets.application import start_error, unpack
+from chandlery.bench.targets.application import start_error, unpack_service
 from chandlery.bench.targets.launch import (
     POLL_S,
     START_TIMEOUT_S,
-    Child,
+    ChildProcess,
     TargetError,
     console_command,
-    short_folder,
+    short_temp_folder,
 )
 from chandlery.common.documents import parse_json, write_file, write_json
-from chandlery.common.installed import PYTHON_MODULE
-from chandlery.common.ports import why_taken
+from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.ports import describe_bind_error
 from chandlery.common.processes.children import ControlError
-from chandlery.common.processes.control import ask, socket_in
-from chandlery.common.processes.placement import SETTING, Placement
-from chandlery.common.processes.supervisor import sweep
+from chandlery.common.processes.control import control_socket_path, request_once
+from chandlery.common.processes.placement import PLACEMENT_ENV_VAR, Placement
+from chandlery.common.processes.supervisor import kill_leftover_processes
 
-FOLDER = "{folder}"
-"""A placeholder for the target's folder in `Launch.words`."""
-SERVICE_FOLDER = "{service folder}"
-"""A placeholder for the folder into which `Launch.service` is extracted."""
+FOLDER_PLACEHOLDER = "{folder}"
+"""A placeholder for the target's folder in `LaunchRequest.arguments`."""
+SERVICE_FOLDER_PLACEHOLDER = "{service folder}"
+"""A placeholder for the folder into which `LaunchRequest.service` is extracted."""
 LOG_BYTES_MAX = 4 << 20  # Only this much of the end of each log is returned.
 CONNECT_TIMEOUT_S = 3.0
-ROUND_TRIPS = 9
-BACKLOG = 4096
+RTT_SAMPLES = 9
+LISTEN_BACKLOG = 4096
 # Dask sets this variable for its workers. It makes memory allocation slower in all
 # programs except the validators, which set their own threshold.
 WITHOUT_DASK_TUNING = ("env", "-u", "MALLOC_TRIM_THRESHOLD_")
-BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+BOOT_ID_PATH = Path("/proc/sys/kernel/random/boot_id")
 
 
 @dataclass(frozen=True, slots=True)
-class Launch:
+class LaunchRequest:
     """The instructions for starting one host's share of a target.
 
     `words` are the arguments of the `chandlery` command. `files` are first written into
@@ -66,7 +66,7 @@ class Launch:
     user's service.
     """
 
-    words: Sequence[str]
+    arguments: Sequence[str]
     placement: Placement
     results: Sequence[str] = ()
     files: Mapping[str, bytes | None] = field(default_factory=dict, repr=False)
@@ -76,7 +76,7 @@ class Launch:
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
+class RouteCheck:
     """The result of connecting to another host's ports. `round_trip_ms` is the median
     time of a TCP handshake, or None if no port could be reached.
     """
@@ -90,13 +90,15 @@ class HostAgent(Actor):
 
     def __init__(self) -> None:
         self._root = Path(import_distributed().get_worker().local_directory).absolute()
-        self._held = ExitStack()  # The listening sockets, folders and cgroups in use.
-        self._changing = asyncio.Lock()
-        self._child: Child | None = None
+        self._resources = (
+            ExitStack()
+        )  # The listening sockets, folders and cgroups in use.
+        self._lifecycle_lock = asyncio.Lock()
+        self._child: ChildProcess | None = None
         self._folder = Path()
         self._cgroups: Cgroups | None = None
         self._filters: dict[int, Cgroups] = {}
-        self._traffic = SentBytes()
+        self._traffic = SentBytesCounter()
 
     # Preflight
 
@@ -108,19 +110,21 @@ class HostAgent(Actor):
             **await asyncio.to_thread(machine_facts, self._root),
             "filesystem": max(reversed(above), key=lambda m: len(m.mountpoint)).fstype,
             "packages": package_versions(),
-            "boot_id": BOOT_ID.read_text().strip(),
-            "no_partitions": no_cgroups(),
+            "boot_id": BOOT_ID_PATH.read_text().strip(),
+            "no_partitions": why_no_cgroups(),
         }
 
     async def programs(self) -> dict[str, dict[str, str]]:
         """Return the "version" or the "problem" of each server program."""
         module = "chandlery.central_baseline.servers.binaries"
         with tempfile.TemporaryDirectory(dir=self._root) as scratch:
-            child = Child([*PYTHON_MODULE, module], Path(scratch, "log"))
+            child = ChildProcess([*RUN_MODULE_COMMAND, module], Path(scratch, "log"))
             await child.start()
             await child.wait(START_TIMEOUT_S)
-            found: dict[str, dict[str, str]] = parse_json(child.output_json(), module)
-        return found
+            by_program: dict[str, dict[str, str]] = parse_json(
+                child.output_json(), module
+            )
+        return by_program
 
     async def has_program(self, program: str) -> bool:
         """Return whether the host has a program that a user's service needs."""
@@ -131,84 +135,90 @@ class HostAgent(Actor):
         errors = {}
         for port in ports:
             try:
-                server = socket.create_server((address, port), backlog=BACKLOG)
-                self._held.enter_context(server)
+                server = socket.create_server((address, port), backlog=LISTEN_BACKLOG)
+                self._resources.enter_context(server)
             except OSError as error:
-                errors[port] = why_taken(error)
+                errors[port] = describe_bind_error(error)
         return errors
 
-    async def routes(self, ports: Mapping[str, Sequence[int]]) -> dict[str, Route]:
-        """Call `routes_to` on this host."""
-        return await routes_to(ports)
+    async def routes(self, ports: Mapping[str, Sequence[int]]) -> dict[str, RouteCheck]:
+        """Call `check_routes` on this host."""
+        return await check_routes(ports)
 
     # Running a target
 
-    async def start(self, launch: Launch) -> dict[str, bytes]:
+    async def start(self, launch: LaunchRequest) -> dict[str, bytes]:
         """Start the components and wait until they run. Return the content of the
         files in `launch.results`. Raises TargetError.
         """
         await self.stop()
-        async with self._changing:
+        async with self._lifecycle_lock:
             home = self._prepare(launch)
             service = self._folder / "service"
             if launch.service is None:
                 service.mkdir()
             else:
-                await asyncio.to_thread(unpack, launch.service, service)
-            words = [
-                word.replace(FOLDER, str(home)).replace(SERVICE_FOLDER, str(service))
-                for word in launch.words
+                await asyncio.to_thread(unpack_service, launch.service, service)
+            arguments = [
+                word.replace(FOLDER_PLACEHOLDER, str(home)).replace(
+                    SERVICE_FOLDER_PLACEHOLDER, str(service)
+                )
+                for word in launch.arguments
             ]
-            environment = {SETTING: str(self._folder / "placement.json")}
+            environment = {PLACEMENT_ENV_VAR: str(self._folder / "placement.json")}
             log = self._folder / "up.log"
-            child = self._child = Child(
-                [*WITHOUT_DASK_TUNING, *console_command(), *words], log, environment
+            child = self._child = ChildProcess(
+                [*WITHOUT_DASK_TUNING, *console_command(), *arguments], log, environment
             )
             await child.start()
         deadline = time.monotonic() + launch.timeout_s
         while True:
-            states = await self._states()
+            states = await self._component_states()
             is_written = all((home / name).exists() for name in launch.results)
             if is_written and states == {"running"}:
                 return {name: (home / name).read_bytes() for name in launch.results}
             has_failed = child.exit_code is not None
             if has_failed or time.monotonic() > deadline:
-                how = "failed" if has_failed else f"took over {launch.timeout_s:g} s"
+                problem = (
+                    "failed" if has_failed else f"took over {launch.timeout_s:g} s"
+                )
                 raise TargetError(
                     start_error(child.output())
-                    or f"the start {how}; output: {child.last_words()}"
+                    or f"the start {problem}; output: {child.log_tail()}"
                 )
             await asyncio.sleep(POLL_S)
 
-    def _prepare(self, launch: Launch) -> Path:
+    def _prepare(self, launch: LaunchRequest) -> Path:
         """Create the target's folder, files and cgroups, and return the folder."""
         data = Path(tempfile.mkdtemp(prefix="chandlery-", dir=self._root))
         # Unix sockets need short paths, so the data is reached through a short link.
-        short = short_folder("chandlery-host-")
+        short = short_temp_folder("chandlery-host-")
         for folder in (data, short):
             folder.chmod(0o711)
-            self._held.callback(shutil.rmtree, folder, ignore_errors=True)
+            self._resources.callback(shutil.rmtree, folder, ignore_errors=True)
         self._folder = short / "d"
         self._folder.symlink_to(data)
         write_json(self._folder / "placement.json", asdict(launch.placement))
-        self._home.mkdir()
+        self._target_folder.mkdir()
         for name, content in launch.files.items():
             if content is None:
-                (self._home / name).mkdir(mode=0o700)
+                (self._target_folder / name).mkdir(mode=0o700)
             else:
-                write_file(self._home / name, content)
-        if launch.has_cgroups and no_cgroups() is None:
-            self._cgroups = self._held.enter_context(Cgroups.claim())
-        self._traffic = SentBytes()
-        return self._home
+                write_file(self._target_folder / name, content)
+        if launch.has_cgroups and why_no_cgroups() is None:
+            self._cgroups = self._resources.enter_context(Cgroups.claim())
+        self._traffic = SentBytesCounter()
+        return self._target_folder
 
     @property
-    def _home(self) -> Path:
+    def _target_folder(self) -> Path:
         return self._folder / "t"
 
-    async def _states(self) -> set[str]:
+    async def _component_states(self) -> set[str]:
         try:
-            answer = await ask(socket_in(self._home), "list", sampled=False)
+            answer = await request_once(
+                control_socket_path(self._target_folder), "list", sampled=False
+            )
         except ControlError:
             return set()  # The supervisor is not listening yet.
         return {component["state"] for component in answer["components"]}
@@ -219,7 +229,9 @@ class HostAgent(Actor):
         The response to `list` also gets the bytes that each component has sent, and the
         CPU use of the whole machine.
         """
-        answer = await ask(socket_in(self._home), op, START_TIMEOUT_S, **fields)
+        answer = await request_once(
+            control_socket_path(self._target_folder), op, START_TIMEOUT_S, **fields
+        )
         if op == "list" and fields.get("sampled", True):
             pids = {row["name"]: row["pids"] for row in answer["components"]}
             # Without sock_diag, the report shows the traffic as not measured.
@@ -231,12 +243,14 @@ class HostAgent(Actor):
 
     async def machine(self) -> dict[str, float]:
         """Return the number of cores, and the CPU seconds used by all programs."""
-        return machine_use()
+        return machine_cpu_use()
 
     async def drop(self, kind: str, component: str, fault: int) -> None:
         """Drop a component's packets until `heal` is called with the same `fault`."""
         if self._cgroups is None:
-            raise BenchError(no_cgroups() or "the target was started without cgroups")
+            raise BenchError(
+                why_no_cgroups() or "the target was started without cgroups"
+            )
         filters = self._filters.setdefault(fault, Cgroups(self._cgroups.folder))
         drop_packets(filters, kind, component)
 
@@ -247,7 +261,7 @@ class HostAgent(Actor):
 
     async def stop(self) -> dict[str, str]:
         """Stop the components and delete their data. Return their logs by file name."""
-        async with self._changing:
+        async with self._lifecycle_lock:
             child, self._child, self._cgroups = self._child, None, None
             try:
                 for fault in list(self._filters):
@@ -256,14 +270,14 @@ class HostAgent(Actor):
                     return {}
                 await child.stop()
                 # PostgreSQL can outlive a supervisor that had to be killed.
-                await asyncio.to_thread(sweep, self._home)
-                return await asyncio.to_thread(self._logs)
+                await asyncio.to_thread(kill_leftover_processes, self._target_folder)
+                return await asyncio.to_thread(self._collect_logs)
             finally:
-                await asyncio.to_thread(self._held.close)
+                await asyncio.to_thread(self._resources.close)
 
-    def _logs(self) -> dict[str, str]:
-        paths = {path.name: path for path in self._home.glob("logs/*.log")}
-        for path in self._home.glob("node*/logs/node.log"):
+    def _collect_logs(self) -> dict[str, str]:
+        paths = {path.name: path for path in self._target_folder.glob("logs/*.log")}
+        for path in self._target_folder.glob("node*/logs/node.log"):
             paths[f"{path.parent.parent.name}.log"] = path
         paths["up.log"] = self._folder / "up.log"
         return {
@@ -275,24 +289,26 @@ class HostAgent(Actor):
         await self.stop()
 
 
-async def routes_to(ports: Mapping[str, Sequence[int]]) -> dict[str, Route]:
+async def check_routes(ports: Mapping[str, Sequence[int]]) -> dict[str, RouteCheck]:
     """Connect to the listed ports of each address, and measure the round-trip time."""
-    tried = {
-        address: asyncio.gather(*(_accepts(address, port) for port in own))
+    attempts = {
+        address: asyncio.gather(*(_accepts_connection(address, port) for port in own))
         for address, own in ports.items()
     }
-    await asyncio.gather(*tried.values())
-    found = {}
-    for address, own in ports.items():
-        results = dict(zip(own, tried[address].result(), strict=True))
+    await asyncio.gather(*attempts.values())
+    routes = {}
+    for address, host_ports in ports.items():
+        results = dict(zip(host_ports, attempts[address].result(), strict=True))
         took_ms = None
-        if reached := [port for port in own if results[port]]:
+        if reached := [port for port in host_ports if results[port]]:
             took_ms = await asyncio.to_thread(_round_trip_ms, address, reached[0])
-        found[address] = Route(took_ms, [port for port in own if not results[port]])
-    return found
+        routes[address] = RouteCheck(
+            took_ms, [port for port in host_ports if not results[port]]
+        )
+    return routes
 
 
-async def _accepts(address: str, port: int) -> bool:
+async def _accepts_connection(address: str, port: int) -> bool:
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             _, writer = await asyncio.open_connection(address, port)
@@ -304,11 +320,11 @@ async def _accepts(address: str, port: int) -> bool:
 
 def _round_trip_ms(address: str, port: int) -> float | None:
     took_ms = []
-    for _ in range(ROUND_TRIPS):
+    for _ in range(RTT_SAMPLES):
         # A handshake that fails here is a lost packet, which the median ignores.
         with suppress(OSError), socket.socket() as probe:
             probe.settimeout(CONNECT_TIMEOUT_S)
-            began = time.perf_counter()
+            start_s = time.perf_counter()
             probe.connect((address, port))
-            took_ms.append((time.perf_counter() - began) * 1000)
+            took_ms.append((time.perf_counter() - start_s) * 1000)
     return sorted(took_ms)[len(took_ms) // 2] if took_ms else None

@@ -25,11 +25,16 @@ from typing import Any, TypeVar
 import tomlkit
 
 from chandlery.bench.clients.http import HttpClient, RequestFailed
-from chandlery.bench.cluster.host import FOLDER, SERVICE_FOLDER, HostAgent, Launch
+from chandlery.bench.cluster.host import (
+    FOLDER_PLACEHOLDER,
+    SERVICE_FOLDER_PLACEHOLDER,
+    HostAgent,
+    LaunchRequest,
+)
 from chandlery.bench.cluster.preflight import ClusterPlan
 from chandlery.bench.errors import BenchError
-from chandlery.bench.faults.equipment import Equipment
-from chandlery.bench.load.actors import connected
+from chandlery.bench.faults.equipment import FaultTools
+from chandlery.bench.load.actors import connect_scheduler
 from chandlery.bench.load.workers import WorkerPool, start_pool
 from chandlery.bench.results.descriptor import (
     Component,
@@ -37,21 +42,21 @@ from chandlery.bench.results.descriptor import (
     load_descriptor,
     parse_descriptor,
 )
-from chandlery.bench.results.document import plural
-from chandlery.bench.targets.application import pack
+from chandlery.bench.results.document import format_count
+from chandlery.bench.targets.application import pack_service
 from chandlery.bench.targets.launch import (
-    ACCOUNTS,
+    ACCOUNTS_FILE,
     INIT_TIMEOUT_S,
     POLL_S,
     PROBE_TIMEOUT_S,
-    SHOP,
+    SHOP_FILE,
     START_TIMEOUT_S,
-    Running,
+    RunningTarget,
     TargetError,
     deploy_shop,
-    network_words,
+    network_options,
     run_command,
-    short_folder,
+    short_temp_folder,
     start_timeout_s,
     up_command,
     web_servers,
@@ -60,14 +65,14 @@ from chandlery.bench.targets.launch import (
 from chandlery.bench.targets.spec import TargetSpec, components_of
 from chandlery.common.documents import read_json, write_file
 from chandlery.common.processes.children import ControlError, SupervisionError
-from chandlery.common.processes.control import CONTROL_SOCKET, ControlServer
-from chandlery.common.showing import HIDDEN
+from chandlery.common.processes.control import CONTROL_SOCKET_FILE, ControlServer
+from chandlery.common.showing import REDACTED
 
 CALL_TIMEOUT_S = START_TIMEOUT_S + 60.0
-CHAIN_ID = {"jsonrpc": "2.0", "id": 1, "method": "eth_chainId", "params": []}
+CHAIN_ID_REQUEST = {"jsonrpc": "2.0", "id": 1, "method": "eth_chainId", "params": []}
 CENTRAL_FILES = ("descriptor.json", "admin.json", "secrets.json")
 # Every password of a target is 40 hexadecimal digits; account addresses start with 0x.
-PASSWORD = re.compile(r"(?<![0-9a-fx])[0-9a-f]{40}(?![0-9a-f])")
+PASSWORD_PATTERN = re.compile(r"(?<![0-9a-fx])[0-9a-f]{40}(?![0-9a-f])")
 T = TypeVar("T")
 
 
@@ -85,7 +90,7 @@ async def open_cluster(plan: ClusterPlan, count: int | None) -> AsyncIterator[Cl
     """Start an agent on each host, and `count` load generators (None: one on each
     worker of the generators' hosts).
     """
-    async with connected(plan.scheduler) as actors:
+    async with connect_scheduler(plan.scheduler) as actors:
         agents = await asyncio.gather(
             *(
                 actors.start(HostAgent, h.workers[0], h.name)
@@ -96,21 +101,25 @@ async def open_cluster(plan: ClusterPlan, count: int | None) -> AsyncIterator[Cl
         yield Cluster(plan, dict(zip(plan.hosts, agents, strict=True)), pool)
 
 
-async def _on(host: str, call: Awaitable[T], timeout_s: float = CALL_TIMEOUT_S) -> T:
+async def _call_host(
+    host: str, call: Awaitable[T], timeout_s: float = CALL_TIMEOUT_S
+) -> T:
     """Await a call to a host's agent. Raises TargetError, which names the host."""
     try:
         async with asyncio.timeout(timeout_s):
             return await call
     except (BenchError, SupervisionError, OSError) as error:
-        text = PASSWORD.sub(HIDDEN, str(error)) or "no answer"
+        text = PASSWORD_PATTERN.sub(REDACTED, str(error)) or "no answer"
         raise TargetError(f"{host}: {text}") from None
 
 
-async def _on_all(
+async def _call_hosts(
     calls: Iterable[tuple[str, Awaitable[T]]], timeout_s: float = CALL_TIMEOUT_S
 ) -> list[T]:
     """Await calls to several hosts. The first failure cancels the other calls."""
-    tasks = [asyncio.ensure_future(_on(host, call, timeout_s)) for host, call in calls]
+    tasks = [
+        asyncio.ensure_future(_call_host(host, call, timeout_s)) for host, call in calls
+    ]
     try:
         return await asyncio.gather(*tasks)
     finally:
@@ -129,40 +138,44 @@ class RemoteComponents:
         )
         self._agents = cluster.agents
         self._machine_of = cluster.plan.machine_of
-        self._generating = {self._machine_of(at) for at in cluster.plan.generators}
+        self._generator_machines = {
+            self._machine_of(at) for at in cluster.plan.generators
+        }
         # Meter one host of each machine in use, because namespaces share their cores.
         hosts = [*host_of.values(), *cluster.plan.generators]
-        self._metered = {self._machine_of(at): at for at in hosts}
+        self._metered_hosts = {self._machine_of(at): at for at in hosts}
 
     async def handle(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
         """Handle one request from the local control socket."""
         fields = {key: request[key] for key in request.keys() - {"id", "op"}}
         try:
             if op == "list":
-                return await self._list(fields)
+                return await self._list_components(fields)
             host = self._host(str(fields.get("component")))
-            await _on(host, self._agents[host].control(op, fields))
+            await _call_host(host, self._agents[host].control(op, fields))
         except BenchError as error:
             raise ControlError(str(error)) from None
         return {}
 
-    async def _list(self, fields: dict[str, Any]) -> dict[str, Any]:
+    async def _list_components(self, fields: dict[str, Any]) -> dict[str, Any]:
         hosts = dict.fromkeys(self.host_of.values())
         lists, machines = await asyncio.gather(
-            _on_all((at, self._agents[at].control("list", fields)) for at in hosts),
-            _on_all((at, self._agents[at].machine()) for at in self._metered.values()),
+            _call_hosts((at, self._agents[at].control("list", fields)) for at in hosts),
+            _call_hosts(
+                (at, self._agents[at].machine()) for at in self._metered_hosts.values()
+            ),
         )
         rows = {row["name"]: row for one in lists for row in one["components"]}
         total = {key: sum(one[key] for one in machines) for key in machines[0]}
         # For each machine without a load generator: the CPU seconds per core that other
         # programs have used.
-        own_s = dict.fromkeys(self._metered, 0.0)
+        own_s = dict.fromkeys(self._metered_hosts, 0.0)
         for name, host in self.host_of.items():
             own_s[self._machine_of(host)] += rows[name]["cpu_seconds"]
         others_s = [
             (use["cpu_s"] - own_s[machine]) / use["cores"]
-            for machine, use in zip(self._metered, machines, strict=True)
-            if machine not in self._generating
+            for machine, use in zip(self._metered_hosts, machines, strict=True)
+            if machine not in self._generator_machines
         ]
         return {
             # Leave out the process ids, which would be mistaken for local ones.
@@ -175,12 +188,12 @@ class RemoteComponents:
         filter packets.
         """
         host = self._host(component)
-        await _on(host, self._agents[host].drop(kind, component, fault))
+        await _call_host(host, self._agents[host].drop(kind, component, fault))
 
     async def heal(self, component: str, fault: int) -> None:
         """Undo a network fault on a component's host."""
         host = self._host(component)
-        await _on(host, self._agents[host].heal(fault))
+        await _call_host(host, self._agents[host].heal(fault))
 
     def _host(self, component: str) -> str:
         if component not in self.host_of:
@@ -206,80 +219,99 @@ class ClusterLauncher:
         self._hosts = list(dict.fromkeys(self._host_of.values()))
         self._placement = cluster.plan.placement(name, secrets.token_hex(32))
         self._has_cgroups = has_cgroups
-        self._folder = short_folder("chandlery-cluster-")
-        self._home = self._folder / "t"
+        self._folder = short_temp_folder("chandlery-cluster-")
+        self._target_folder = self._folder / "t"
         self._remote = RemoteComponents(cluster, self._host_of)
-        self._socket = self._folder / CONTROL_SOCKET
+        self._socket = self._folder / CONTROL_SOCKET_FILE
         self._control = ControlServer(self._socket, self._remote.handle)
 
-    async def start(self) -> Running:
+    async def start(self) -> RunningTarget:
         """Start the target and wait until it is ready, or raise TargetError."""
         is_chain = self._spec.kind == "validators"
         descriptor = await (self._start_chain() if is_chain else self._start_central())
         await self._control.open()
         descriptor = replace(descriptor, control=str(self._socket))
-        equipment = Equipment(cluster=self._remote)
-        return Running(self._spec.name, descriptor, self._home, equipment)
+        equipment = FaultTools(cluster=self._remote)
+        return RunningTarget(
+            self._spec.name, descriptor, self._target_folder, equipment
+        )
 
-    async def _launch(self, launches: Mapping[str, Launch]) -> list[dict[str, bytes]]:
+    async def _launch(
+        self, launches: Mapping[str, LaunchRequest]
+    ) -> list[dict[str, bytes]]:
         agents = self._cluster.agents
         starts = ((at, agents[at].start(one)) for at, one in launches.items())
         spare_s = CALL_TIMEOUT_S - START_TIMEOUT_S
-        return await _on_all(starts, start_timeout_s(self._spec) + spare_s)
+        return await _call_hosts(starts, start_timeout_s(self._spec) + spare_s)
 
-    def _for_host(self, host: str, words: list[str], **more: Any) -> Launch:
-        here = replace(self._placement, here=self._cluster.plan.hosts[host].address)
+    def _launch_request_for(
+        self, host: str, arguments: list[str], **more: Any
+    ) -> LaunchRequest:
+        host_placement = replace(
+            self._placement, here=self._cluster.plan.hosts[host].address
+        )
         timeout_s = start_timeout_s(self._spec)
-        return Launch(
-            words, here, has_cgroups=self._has_cgroups, timeout_s=timeout_s, **more
+        return LaunchRequest(
+            arguments,
+            host_placement,
+            has_cgroups=self._has_cgroups,
+            timeout_s=timeout_s,
+            **more,
         )
 
     async def _start_central(self) -> Descriptor:
-        _, *words = up_command(self._spec, Path(FOLDER), None, SERVICE_FOLDER)
+        _, *words = up_command(
+            self._spec, Path(FOLDER_PLACEHOLDER), None, SERVICE_FOLDER_PLACEHOLDER
+        )
         application, archives = self._spec.application, {}
         if application is not None:
-            archive = await asyncio.to_thread(pack, application.folder)
+            archive = await asyncio.to_thread(pack_service, application.folder)
             archives = {self._host_of[n]: archive for n in web_servers(self._spec)}
         results = await self._launch(
             {
-                at: self._for_host(
+                at: self._launch_request_for(
                     at, words, results=CENTRAL_FILES, service=archives.get(at)
                 )
                 for at in self._hosts
             }
         )
-        self._home.mkdir(mode=0o700)
+        self._target_folder.mkdir(mode=0o700)
         # All hosts write the same files, except that each lists only its components.
         for name, content in results[0].items():
-            write_file(self._home / name, content)
-        described = read_json(self._home / "descriptor.json")
+            write_file(self._target_folder / name, content)
+        descriptor_json = read_json(self._target_folder / "descriptor.json")
         roles = components_of(self._spec)
-        described["components"] = [{"name": n, "role": roles[n]} for n in self._host_of]
+        descriptor_json["components"] = [
+            {"name": n, "role": roles[n]} for n in self._host_of
+        ]
         # Keep the description of a topology whose servers are pinned to single cores.
-        if described["software"]["cores"].startswith("all"):
-            described["software"]["cores"] = self._cores()
-        descriptor = parse_descriptor(described)
-        urls = read_json(self._home / "admin.json")["urls"]
+        if descriptor_json["software"]["cores"].startswith("all"):
+            descriptor_json["software"]["cores"] = self._core_count()
+        descriptor = parse_descriptor(descriptor_json)
+        urls = read_json(self._target_folder / "admin.json")["urls"]
         urls += [endpoint.url for endpoint in descriptor.endpoints]
         if application is None:
-            await _until_ready([f"{url}/ready" for url in urls])
+            await _wait_until_ready([f"{url}/ready" for url in urls])
         elif "balancer" in roles.values():
-            await _until_ready([f"{url}/edge-health" for url in urls])
+            await _wait_until_ready([f"{url}/edge-health" for url in urls])
         return descriptor
 
     async def _start_chain(self) -> Descriptor:
-        words = ["init", str(self._home), *network_words(self._spec)]
-        await run_command(words, self._log_folder / "init.log", INIT_TIMEOUT_S)
-        descriptor = load_descriptor(self._home / "descriptor.json")
+        arguments = ["init", str(self._target_folder), *network_options(self._spec)]
+        await run_command(arguments, self._log_folder / "init.log", INIT_TIMEOUT_S)
+        descriptor = load_descriptor(self._target_folder / "descriptor.json")
         # The file has loopback addresses, which `shop deploy` would use.
-        (self._home / "descriptor.json").unlink()
+        (self._target_folder / "descriptor.json").unlink()
         for node in descriptor.components:
-            self._configure(node.name, descriptor.components)
-        words = ["network", "up", FOLDER, "--foreground"]
+            self._configure_validator(node.name, descriptor.components)
+        arguments = ["network", "up", FOLDER_PLACEHOLDER, "--foreground"]
         await self._launch(
-            {at: self._for_host(at, words, files=self._files(at)) for at in self._hosts}
+            {
+                at: self._launch_request_for(at, arguments, files=self._host_files(at))
+                for at in self._hosts
+            }
         )
-        login = f"http://token:{self._placement.password('rpc')}@"
+        login = f"http://token:{self._placement.derive_password('rpc')}@"
         endpoints = tuple(
             replace(one, url=login + self._address(one.component, 0))
             for one in descriptor.endpoints
@@ -291,23 +323,33 @@ class ClusterLauncher:
                 replace(link, address=self._address(link.target, 1))
                 for link in descriptor.links
             ),
-            software={**descriptor.software, "cores": self._cores()},
+            software={**descriptor.software, "cores": self._core_count()},
         )
-        await _until_ready([endpoint.url for endpoint in endpoints], CHAIN_ID)
+        await _wait_until_ready(
+            [endpoint.url for endpoint in endpoints], CHAIN_ID_REQUEST
+        )
         if self._spec.application is None:
-            accounts, shop = self._home / ACCOUNTS, self._home / SHOP
+            accounts, shop = (
+                self._target_folder / ACCOUNTS_FILE,
+                self._target_folder / SHOP_FILE,
+            )
             await deploy_shop(endpoints[0].url, accounts, shop, self._log_folder)
         return await with_client_versions(descriptor)
 
     def _address(self, component: str, port: int) -> str:
         """Return HOST:PORT for the port with this index among a component's ports."""
         placement = self._placement
-        return f"{placement.hosts[component]}:{placement.ports(component)[port]}"
+        return (
+            f"{placement.hosts[component]}:{placement.reserved_ports(component)[port]}"
+        )
 
-    def _configure(self, name: str, nodes: Collection[Component]) -> None:
+    def _configure_validator(self, name: str, nodes: Collection[Component]) -> None:
         """Rewrite a validator's node.toml for its host."""
-        placement, path = self._placement, self._home / name / "node.toml"
-        host, (rpc, p2p, metrics) = placement.hosts[name], placement.ports(name)
+        placement, path = self._placement, self._target_folder / name / "node.toml"
+        host, (rpc, p2p, metrics) = (
+            placement.hosts[name],
+            placement.reserved_ports(name),
+        )
         others = (node for node in nodes if node.name != name)
         peers = [f"{node.address}@{self._address(node.name, 1)}" for node in others]
         machines = [self._cluster.plan.machine_of(at) for at in self._host_of.values()]
@@ -323,7 +365,7 @@ class ClusterLauncher:
                 "host": host,
                 "port": rpc,
                 "allowed_hosts": [host],
-                "token": placement.password("rpc"),
+                "token": placement.derive_password("rpc"),
             },
             "metrics": {"port": metrics},  # This port stays on loopback.
             "executor": {"threads": max(1, placement.cores[host] // sharing)},
@@ -333,24 +375,27 @@ class ClusterLauncher:
             document.setdefault(section, tomlkit.table()).update(values)
         write_file(path, tomlkit.dumps(document))
 
-    def _files(self, host: str) -> dict[str, bytes | None]:
+    def _host_files(self, host: str) -> dict[str, bytes | None]:
         """Return the genesis file and the folders of one host's validators."""
-        paths = [self._home / "genesis.json"]
+        paths = [self._target_folder / "genesis.json"]
         for name in (name for name, at in self._host_of.items() if at == host):
-            paths += [self._home / name, *sorted((self._home / name).rglob("*"))]
+            paths += [
+                self._target_folder / name,
+                *sorted((self._target_folder / name).rglob("*")),
+            ]
         return {
-            str(path.relative_to(self._home)): None
+            str(path.relative_to(self._target_folder)): None
             if path.is_dir()
             else path.read_bytes()
             for path in paths
         }
 
-    def _cores(self) -> str:
+    def _core_count(self) -> str:
         plan = self._cluster.plan
         cores = {
             plan.machine_of(at): plan.hosts[at].facts["cores"] for at in self._hosts
         }
-        return f"{sum(cores.values())} on {plural(len(cores), 'machine')}"
+        return f"{sum(cores.values())} on {format_count(len(cores), 'machine')}"
 
     async def stop(self) -> None:
         """Stop the target everywhere, and store its logs in the run's folder."""
@@ -371,17 +416,17 @@ class ClusterLauncher:
 
     async def _stop_host(self, host: str) -> None:
         try:
-            logs = await _on(host, self._cluster.agents[host].stop())
+            logs = await _call_host(host, self._cluster.agents[host].stop())
         except TargetError as error:
             logs = {"up.log": f"The logs could not be fetched from {error}\n"}
         folder = self._log_folder / "hosts" / host
         folder.mkdir(parents=True, exist_ok=True)
         for name, text in logs.items():
             with (folder / Path(name).name).open("a", encoding="utf-8") as log:
-                log.write(PASSWORD.sub(HIDDEN, text))
+                log.write(PASSWORD_PATTERN.sub(REDACTED, text))
 
 
-async def _until_ready(urls: list[str], body: object = None) -> None:
+async def _wait_until_ready(urls: list[str], body: object = None) -> None:
     """Wait until every URL answers a GET, or a POST of `body`. Raises TargetError."""
     http = HttpClient(urls)
     await http.open()

@@ -11,45 +11,52 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
-from chandlery.bench.errors import nearest, shown
+from chandlery.bench.errors import format_redacted_value, suggest_closest_name
 from chandlery.bench.results.descriptor import (
     COMPONENT_ROLES,
+    COMPONENTS_BY_TOPOLOGY,
     PRIMARY,
-    RUNG_COMPONENTS,
     STANDBYS_MAX,
     WEB_SERVERS_MAX,
     ComponentRoles,
 )
-from chandlery.bench.results.document import listed, plural
-from chandlery.bench.workload.scenario import GENERATOR, HostChoice
+from chandlery.bench.results.document import format_count, join_with_and
+from chandlery.bench.workload.scenario import GENERATOR_ROLE, HostAssignment
 
-Wishes = Mapping[str, Sequence[str]]
+PlacementHints = Mapping[str, Sequence[str]]
 """The components and roles that the scenario puts on each host, by host name."""
 
 
-def errors_of(choices: Sequence[HostChoice], where: str) -> Iterator[str]:
+def host_table_errors(choices: Sequence[HostAssignment], where: str) -> Iterator[str]:
     """Yield the errors in a scenario's `[[host]]` tables. `where` names the file."""
-    names = {name for parts in RUNG_COMPONENTS.values() for name in parts} - {PRIMARY}
+    names = {name for parts in COMPONENTS_BY_TOPOLOGY.values() for name in parts} - {
+        PRIMARY
+    }
     names |= {f"app{n + 1}" for n in range(WEB_SERVERS_MAX)}
     names |= {f"db{n + 1}" for n in range(STANDBYS_MAX + 1)}
-    roles, placed = {GENERATOR, *COMPONENT_ROLES}, set[str]()
+    roles, placed = {GENERATOR_ROLE, *COMPONENT_ROLES}, set[str]()
     for number, choice in enumerate(choices):
-        place = f"{where}.host[{number}].holds"
+        location = f"{where}.host[{number}].holds"
         for name in (name for name in choice.holds if name not in roles):
             if name not in names and not re.fullmatch("node[1-9][0-9]?", name):
-                hint = nearest(name, [*names, *roles, "node1"])
-                yield f"{place}: {shown(name)} is no component or role{hint}"
+                hint = suggest_closest_name(name, [*names, *roles, "node1"])
+                yield (
+                    f"{location}: {format_redacted_value(name)} is no component or "
+                    f"role{hint}"
+                )
             elif name in placed:
-                yield f"{place}: {name} is placed twice"
+                yield f"{location}: {name} is placed twice"
             placed.add(name)
 
 
-def generator_hosts(hosts: Sequence[str], wishes: Wishes, own: str | None) -> list[str]:
+def generator_hosts(
+    hosts: Sequence[str], wishes: PlacementHints, own: str | None
+) -> list[str]:
     """Return the hosts that generate the load. `own` is the host on which the benchmark
     itself runs. It is preferred, so that the benchmark does not disturb a target.
     """
-    if wished := [host for host in hosts if GENERATOR in wishes.get(host, ())]:
-        return wished
+    if requested := [host for host in hosts if GENERATOR_ROLE in wishes.get(host, ())]:
+        return requested
     return [min(hosts, key=lambda host: (bool(wishes.get(host)), host != own))]
 
 
@@ -58,46 +65,53 @@ def server_hosts(hosts: Sequence[str], generators: Sequence[str]) -> list[str]:
     return [host for host in hosts if host not in generators] or list(hosts)
 
 
-def place(
-    roles: ComponentRoles, servers: Sequence[str], wishes: Wishes
+def place_components(
+    roles: ComponentRoles, servers: Sequence[str], wishes: PlacementHints
 ) -> dict[str, str]:
     """Return the host of each component of one target."""
     parts = {name: role for name, role in roles.items() if role != PRIMARY}
     # A name such as "balancer" is also a role, and is treated as the role.
-    named = parts.keys() - parts.values()
-    found = {name: host for host in wishes for name in wishes[host] if name in named}
+    component_names = parts.keys() - parts.values()
+    host_of = {
+        name: host
+        for host in wishes
+        for name in wishes[host]
+        if name in component_names
+    }
     for name, role in parts.items():
-        if name not in found:
-            total = Counter(found.values())
-            alike = Counter(found[other] for other in found if parts[other] == role)
+        if name not in host_of:
+            total = Counter(host_of.values())
+            alike = Counter(host_of[other] for other in host_of if parts[other] == role)
             allowed = [host for host in wishes if role in wishes[host]] or servers
-            found[name] = min(allowed, key=lambda host: (alike[host], total[host]))
-    return {name: found[name] for name in parts}
+            host_of[name] = min(allowed, key=lambda host: (alike[host], total[host]))
+    return {name: host_of[name] for name in parts}
 
 
-def explain(
+def explain_placement(
     placements: Mapping[str, Mapping[str, str]],
     generators: Sequence[str],
-    wishes: Wishes,
+    wishes: PlacementHints,
 ) -> list[str]:
     """Return the lines that say where everything runs, and why."""
     used = {host for hosts in placements.values() for host in hosts.values()}
-    how = (
+    sharing = (
         "shared with the targets"
         if used & {*generators}
         else "with no target beside it"
     )
-    lines = [f"The load generator runs on {listed([*generators])}, {how}."]
+    lines = [f"The load generator runs on {join_with_and([*generators])}, {sharing}."]
     for target, hosts in placements.items():
         on: dict[str, list[str]] = {}
         for component, host in hosts.items():
             on.setdefault(host, []).append(component)
         where = "; ".join(f"{', '.join(on[host])} on {host}" for host in on)
-        why = "Each component has a host of its own"
+        explanation = "Each component has a host of its own"
         if len(on) < len(hosts):
-            why = f"{len(hosts)} components share {plural(len(on), 'host')}"
-        lines.append(f"{target}: {where}. {why}.")
-    if any({*holds} - {GENERATOR} for holds in wishes.values()):
+            explanation = (
+                f"{len(hosts)} components share {format_count(len(on), 'host')}"
+            )
+        lines.append(f"{target}: {where}. {explanation}.")
+    if any({*holds} - {GENERATOR_ROLE} for holds in wishes.values()):
         lines.append("The scenario's [[host]] tables chose this placement.")
     elif placements:
         lines.append(

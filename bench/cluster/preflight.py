@@ -20,36 +20,40 @@ from urllib.parse import urlsplit
 import psutil
 
 from chandlery.bench.cluster import placing
-from chandlery.bench.cluster.host import HostAgent, Route, routes_to
-from chandlery.bench.errors import BenchError, nearest
-from chandlery.bench.load.actors import Actors, connected
+from chandlery.bench.cluster.host import HostAgent, RouteCheck, check_routes
+from chandlery.bench.errors import BenchError, suggest_closest_name
+from chandlery.bench.load.actors import ActorGroup, connect_scheduler
 from chandlery.bench.load.workers import WorkerSettings, measure_offset
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import load_descriptor
-from chandlery.bench.results.document import listed, plural
-from chandlery.bench.targets.application import files_of, installed_program
+from chandlery.bench.results.document import format_count, join_with_and
+from chandlery.bench.targets.application import installed_program, service_files
 from chandlery.bench.targets.launch import web_servers
-from chandlery.bench.targets.spec import PROVEN, TargetSpec, components_of
-from chandlery.bench.workload.fault_kinds import KIND_BY_NAME, Tool, kinds_using
+from chandlery.bench.targets.spec import PROVEN_OPTION, TargetSpec, components_of
+from chandlery.bench.workload.fault_kinds import (
+    KIND_BY_NAME,
+    InjectionTool,
+    kinds_using,
+)
 from chandlery.bench.workload.scenario import Scenario
-from chandlery.bench.workload.settings import Problems
+from chandlery.bench.workload.settings import ScenarioErrors
 from chandlery.common.processes.placement import Placement
-from chandlery.common.showing import shown_error
+from chandlery.common.showing import format_redacted_error
 
 CHECK_TIMEOUT_S = 120.0
 CLOCK_OFFSET_MS_MAX = 1000.0
 """A larger offset would delay blocks, and let the shop serve stale reads."""
-PROGRAMS = {
+PROGRAM_BY_ROLE = {
     "server": "postgres",
     "database": "postgres",
     "balancer": "haproxy",
     "cache": "valkey-server",
 }
 """The server program of each role. A target's hosts need all of its programs."""
-IN_MEMORY = ("tmpfs", "ramfs")
+MEMORY_FILESYSTEMS = ("tmpfs", "ramfs")
 DEFAULT_PORTS = {"http": 80, "https": 443}
-HOST_NAME = r"[A-Za-z][\w.-]{0,62}"
-HERE = "this machine"
+HOST_NAME_PATTERN = r"[A-Za-z][\w.-]{0,62}"
+LOCAL_HOST_LABEL = "this machine"
 T = TypeVar("T")
 
 
@@ -97,7 +101,7 @@ class ClusterPlan:
             secret,
         )
 
-    def recorded(self) -> dict[str, Any]:
+    def as_manifest_entry(self) -> dict[str, Any]:
         """Return the plan for the run's manifest."""
         return {
             "hosts": {name: host.facts for name, host in self.hosts.items()},
@@ -106,7 +110,7 @@ class ClusterPlan:
             "why": self.why,
         }
 
-    def check_is_same(self, recorded: Mapping[str, Any]) -> None:
+    def check_matches_manifest(self, recorded: Mapping[str, Any]) -> None:
         """Raise BenchError unless a resumed run has its earlier hosts and placement."""
 
         def essence(plan: Mapping[str, Any]) -> object:
@@ -114,9 +118,10 @@ class ClusterPlan:
             hardware = {name: (one["cpu"], one["cores"]) for name, one in hosts}
             return hardware, plan["generators"], plan["placements"]
 
-        if essence(recorded) != essence(self.recorded()):
+        if essence(recorded) != essence(self.as_manifest_entry()):
             raise BenchError(
-                f"this run began on the hosts {listed([*recorded['hosts']])}, and "
+                f"this run began on the hosts {join_with_and([*recorded['hosts']])}, "
+                "and "
                 "needs them again with the same hardware and placement: start the "
                 "missing workers, or begin a new run"
             )
@@ -129,37 +134,39 @@ async def preflight(
     terminal: Terminal,
 ) -> ClusterPlan:
     """Check the cluster and print the placement. Raises BenchError."""
-    problems = Problems()
+    problems = ScenarioErrors()
     _check_targets(scenario, specs, problems)
     problems.raise_all()
     terminal("checking the cluster")
-    async with connected(settings.address) as actors:
-        hosts = _hosts_of(await actors.workers())
+    async with connect_scheduler(settings.address) as actors:
+        hosts = _group_workers_by_host(await actors.wait_for_workers())
         plan = ClusterPlan(settings.address, hosts, scenario.first_port)
-        _place(plan, scenario, specs, problems)
+        _plan_placement(plan, scenario, specs, problems)
         if (settings.count or 0) > len(plan.generator_workers):
             problems.add(
                 "generators",
                 f"--generators {settings.count} needs that many workers on "
-                f"{listed(plan.generators)}: use `dask worker --nworkers`",
+                f"{join_with_and(plan.generators)}: use `dask worker --nworkers`",
             )
-        await _Checks(plan, specs, actors, problems).run()
+        await _PreflightChecks(plan, specs, actors, problems).run()
         is_encrypted = actors.client.scheduler.address.startswith("tls://")
     problems.raise_all()
-    terminal.say(f"{plural(len(hosts), 'host')} passed the preflight checks")
+    terminal.print_line(
+        f"{format_count(len(hosts), 'host')} passed the preflight checks"
+    )
     for line in (*plan.why, *_warnings(plan, scenario, is_encrypted)):
-        terminal.say(line)
+        terminal.print_line(line)
     return plan
 
 
 def _check_targets(
-    scenario: Scenario, specs: Sequence[TargetSpec], problems: Problems
+    scenario: Scenario, specs: Sequence[TargetSpec], problems: ScenarioErrors
 ) -> None:
     if scenario.sites:
         problems.add("site", "--cluster cannot be used with emulated sites")
     for spec in specs:
         has_dns = spec.kind == "central" and "dns" in components_of(spec).values()
-        if has_dns or spec.kind == "synthetic" or PROVEN in spec.options:
+        if has_dns or spec.kind == "synthetic" or PROVEN_OPTION in spec.options:
             problems.add(
                 "targets",
                 f"{spec.name} depends on the loopback addresses of one machine, so it "
@@ -167,7 +174,7 @@ def _check_targets(
             )
         if spec.application is not None and spec.kind == "central":
             try:
-                files_of(spec.application.folder)
+                service_files(spec.application.folder)
                 installed_program(spec.application)
             except (BenchError, OSError) as error:
                 problems.add("targets", f"{spec.name}: {error}")
@@ -179,56 +186,60 @@ def _check_targets(
             )
 
 
-def _hosts_of(workers: Mapping[str, Mapping[str, Any]]) -> dict[str, Host]:
+def _group_workers_by_host(workers: Mapping[str, Mapping[str, Any]]) -> dict[str, Host]:
     """Group workers by address. A host takes the `--name` of its workers, if any."""
     by_address: dict[ipaddress.IPv4Address, list[str]] = {}
-    for worker, described in workers.items():
+    for worker, worker_info in workers.items():
         try:
-            address = ipaddress.IPv4Address(described["host"])
+            address = ipaddress.IPv4Address(worker_info["host"])
         except ValueError:
             raise BenchError(
                 f"the worker {worker} has no IPv4 address: start it with --host ADDRESS"
             ) from None
         by_address.setdefault(address, []).append(worker)
     hosts: dict[str, Host] = {}
-    for address, own in sorted(by_address.items()):
+    for address, host_workers in sorted(by_address.items()):
         # With --nworkers, Dask appends a number to each worker's name.
-        names = {str(workers[worker]["name"]) for worker in own}
-        stems = {name.rpartition("-")[0] for name in names} if own[1:] else names
+        names = {str(workers[worker]["name"]) for worker in host_workers}
+        stems = (
+            {name.rpartition("-")[0] for name in names} if host_workers[1:] else names
+        )
         name = stems.pop()
-        is_usable = not stems and name not in hosts and re.fullmatch(HOST_NAME, name)
+        is_usable = (
+            not stems and name not in hosts and re.fullmatch(HOST_NAME_PATTERN, name)
+        )
         name = name if is_usable else str(address)
-        hosts[name] = Host(name, str(address), own)
+        hosts[name] = Host(name, str(address), host_workers)
     return hosts
 
 
-def _place(
+def _plan_placement(
     plan: ClusterPlan,
     scenario: Scenario,
     specs: Sequence[TargetSpec],
-    problems: Problems,
+    problems: ScenarioErrors,
 ) -> None:
     names = {host.address: name for name, host in plan.hosts.items()}
-    wishes: dict[str, list[str]] = {}
-    for wish in scenario.hosts:
-        if (name := names.get(wish.name, wish.name)) in plan.hosts:
-            wishes.setdefault(name, []).extend(wish.holds)
+    hints: dict[str, list[str]] = {}
+    for assignment in scenario.hosts:
+        if (name := names.get(assignment.name, assignment.name)) in plan.hosts:
+            hints.setdefault(name, []).extend(assignment.holds)
         else:
             problems.add(
                 "host",
                 f"the scenario's host '{name}' has no worker; the cluster has "
-                f"{', '.join(plan.hosts)}{nearest(name, plan.hosts)}",
+                f"{', '.join(plan.hosts)}{suggest_closest_name(name, plan.hosts)}",
             )
     local = (one.address for own in psutil.net_if_addrs().values() for one in own)
-    own = next((names[address] for address in local if address in names), None)
-    plan.generators = placing.generator_hosts([*plan.hosts], wishes, own)
+    local_host = next((names[address] for address in local if address in names), None)
+    plan.generators = placing.generator_hosts([*plan.hosts], hints, local_host)
     servers = placing.server_hosts([*plan.hosts], plan.generators)
     plan.placements = {
-        spec.name: placing.place(components_of(spec), servers, wishes)
+        spec.name: placing.place_components(components_of(spec), servers, hints)
         for spec in specs
         if not spec.is_remote
     }
-    plan.why = placing.explain(plan.placements, plan.generators, wishes)
+    plan.why = placing.explain_placement(plan.placements, plan.generators, hints)
 
 
 def _warnings(plan: ClusterPlan, scenario: Scenario, is_encrypted: bool) -> list[str]:
@@ -240,32 +251,36 @@ def _warnings(plan: ClusterPlan, scenario: Scenario, is_encrypted: bool) -> list
         )
     hosts = plan.hosts.values()
     if volatile := [
-        host.name for host in hosts if host.facts["filesystem"] in IN_MEMORY
+        host.name for host in hosts if host.facts["filesystem"] in MEMORY_FILESYSTEMS
     ]:
         lines.append(
-            f"warning: data is kept in memory on {listed(volatile)}, where fsync costs "
+            f"warning: data is kept in memory on {join_with_and(volatile)}, where "
+            "fsync costs "
             "nothing; start those workers with --local-directory on a disk"
         )
     kinds = {fault.kind for fault in scenario.faults if not fault.inject}
     if unable := sorted(k for k in kinds if not KIND_BY_NAME[k].works_on_cluster):
-        lines.append(f"warning: {listed(unable)} cannot be injected on a cluster")
+        lines.append(
+            f"warning: {join_with_and(unable)} cannot be injected on a cluster"
+        )
     lines += [
         f"warning: no network faults on {host.name}: {host.facts['no_partitions']}"
         for host in hosts
-        if host.facts["no_partitions"] and kinds.intersection(kinds_using(Tool.FILTER))
+        if host.facts["no_partitions"]
+        and kinds.intersection(kinds_using(InjectionTool.FILTER))
     ]
     return lines
 
 
-class _Checks:
+class _PreflightChecks:
     """The checks of one cluster. A host that fails to answer is not checked further."""
 
     def __init__(
         self,
         plan: ClusterPlan,
         specs: Sequence[TargetSpec],
-        actors: Actors,
-        problems: Problems,
+        actors: ActorGroup,
+        problems: ScenarioErrors,
     ) -> None:
         self._plan, self._specs = plan, specs
         self._actors, self._problems = actors, problems
@@ -274,7 +289,9 @@ class _Checks:
     async def run(self) -> None:
         hosts = self._plan.hosts.values()
         await self._check_scheduler()
-        await asyncio.gather(*(self._asked(h.name, self._inspect(h)) for h in hosts))
+        await asyncio.gather(
+            *(self._call_host(h.name, self._inspect_host(h)) for h in hosts)
+        )
         answering = [host for host in hosts if host.name in self._agents]
         self._compare_packages(answering)
         # Hosts with the same boot id share a machine. Number the machines instead of
@@ -283,13 +300,15 @@ class _Checks:
         for host in answering:
             boot_id = host.facts.pop("boot_id")
             host.facts["machine_number"] = machines.setdefault(boot_id, len(machines))
-            await self._asked(host.name, self._check_clock(host))
+            await self._call_host(host.name, self._check_clock(host))
         await self._check_network(answering)
         for spec in (spec for spec in self._specs if spec.is_remote):
             for name in (n for n in self._plan.generators if n in self._agents):
-                await self._asked(name, self._check_target(self._agents[name], spec))
+                await self._call_host(
+                    name, self._check_target(self._agents[name], spec)
+                )
 
-    async def _asked(self, name: str, call: Awaitable[T]) -> T | None:
+    async def _call_host(self, name: str, call: Awaitable[T]) -> T | None:
         """Return a call's result, or record its failure as a problem of this host."""
         try:
             async with asyncio.timeout(CHECK_TIMEOUT_S):
@@ -302,28 +321,30 @@ class _Checks:
         self._problems.add("host", f"{name}: {problem}")
 
     async def _check_scheduler(self) -> None:
-        found: object = None
+        scheduler_version: object = None
         with suppress(ImportError):
-            found = await self._actors.client.run_on_scheduler(version, "chandlery")
-        if problem := _version_problem(found):
+            scheduler_version = await self._actors.client.run_on_scheduler(
+                version, "chandlery"
+            )
+        if problem := _version_problem(scheduler_version):
             self._add("the scheduler", problem)
 
-    async def _inspect(self, host: Host) -> None:
+    async def _inspect_host(self, host: Host) -> None:
         # Call a function of the standard library first, which works without chandlery.
-        found = await self._actors.client.run(
+        versions = await self._actors.client.run(
             version, "chandlery", workers=host.workers, on_error="return"
         )
-        for problem in filter(None, map(_version_problem, found.values())):
+        for problem in filter(None, map(_version_problem, versions.values())):
             raise BenchError(problem)
         agent = await self._actors.start(HostAgent, host.workers[0], host.name)
         host.facts = await agent.facts()
         self._agents[host.name] = agent
         needed = {
-            PROGRAMS[role]
+            PROGRAM_BY_ROLE[role]
             for spec in self._specs
             if host.name in self._plan.placements.get(spec.name, {}).values()
             for role in components_of(spec).values()
-            if role in PROGRAMS
+            if role in PROGRAM_BY_ROLE
         }
         programs = await agent.programs() if needed else {}
         for name in sorted(needed):
@@ -353,19 +374,28 @@ class _Checks:
         versions: dict[str, dict[str, list[str]]] = {}
         packages = {name for host in servers for name in host.facts["packages"]}
         for host in servers:
-            own = dict.fromkeys(packages, "not installed") | host.facts["packages"]
-            for name, found in (own | host.facts.get("programs", {})).items():
-                versions.setdefault(name, {}).setdefault(found, []).append(host.name)
+            host_packages = (
+                dict.fromkeys(packages, "not installed") | host.facts["packages"]
+            )
+            for name, installed in (
+                host_packages | host.facts.get("programs", {})
+            ).items():
+                versions.setdefault(name, {}).setdefault(installed, []).append(
+                    host.name
+                )
         for name, where in sorted(versions.items()):
             if len(where) > 1:
-                each = (f"{found} on {listed(names)}" for found, names in where.items())
+                each = (
+                    f"{found} on {join_with_and(names)}"
+                    for found, names in where.items()
+                )
                 self._add(name, f"{'; '.join(each)}: install the same everywhere")
 
     async def _check_clock(self, host: Host) -> None:
         offset = await measure_offset(self._agents[host.name].now)
         host.facts["clock_offset_ms"] = offset.wall_ms
-        host.facts["clock_known_to_ms"] = offset.known_to_ms
-        if abs(offset.wall_ms) - offset.known_to_ms > CLOCK_OFFSET_MS_MAX:
+        host.facts["clock_known_to_ms"] = offset.uncertainty_ms
+        if abs(offset.wall_ms) - offset.uncertainty_ms > CLOCK_OFFSET_MS_MAX:
             self._add(
                 host.name,
                 f"its clock differs from this machine's by {offset.wall_ms / 1000:.1f} "
@@ -378,26 +408,26 @@ class _Checks:
         for target in self._plan.placements:
             placement = self._plan.placement(target)
             for part, address in placement.hosts.items():
-                ports.get(address, set()).update(placement.ports(part))
+                ports.get(address, set()).update(placement.reserved_ports(part))
         opened: dict[str, list[int]] = {}
         for host in hosts:
-            wanted = sorted(ports[host.address])
-            listening = self._agents[host.name].listen(host.address, wanted)
-            errors = await self._asked(host.name, listening) or {}
+            host_ports = sorted(ports[host.address])
+            listening = self._agents[host.name].listen(host.address, host_ports)
+            errors = await self._call_host(host.name, listening) or {}
             for port, error in errors.items():
                 advice = "free it, or set the scenario's first_port"
                 self._add(host.name, f"port {port}: {error}; {advice}")
-            opened[host.address] = [port for port in wanted if port not in errors]
+            opened[host.address] = [port for port in host_ports if port not in errors]
         callers = {host.name: self._agents[host.name].routes(opened) for host in hosts}
-        found = await asyncio.gather(
+        results = await asyncio.gather(
             *(
-                self._asked(*call)
-                for call in (callers | {HERE: routes_to(opened)}).items()
+                self._call_host(*call)
+                for call in (callers | {LOCAL_HOST_LABEL: check_routes(opened)}).items()
             )
         )
-        routes = dict(zip([*callers, HERE], found, strict=True))
+        routes = dict(zip([*callers, LOCAL_HOST_LABEL], results, strict=True))
         for host in hosts:
-            self._note_routes(
+            self._record_routes(
                 host, {n: r[host.address] for n, r in routes.items() if r}
             )
 
@@ -411,29 +441,32 @@ class _Checks:
             if (await agent.routes({host: [port]}))[host].closed:
                 raise BenchError(f"it cannot reach {spec.name} at {host}:{port}")
 
-    def _note_routes(self, host: Host, routes: Mapping[str, Route]) -> None:
+    def _record_routes(self, host: Host, routes: Mapping[str, RouteCheck]) -> None:
         """Record the round trips to a host, and the ports that cannot be reached."""
         host.facts["round_trips_ms"] = {
             name: route.round_trip_ms
             for name, route in routes.items()
-            if name not in (HERE, host.name)
+            if name not in (LOCAL_HOST_LABEL, host.name)
         }
         if failing := [name for name, route in routes.items() if route.closed]:
             closed = sorted({port for name in failing for port in routes[name].closed})
             self._add(
                 host.name,
-                f"{listed(failing)} cannot reach {host.address} on TCP "
+                f"{join_with_and(failing)} cannot reach {host.address} on TCP "
                 f"{'ports' if closed[1:] else 'port'} {', '.join(map(str, closed))}; "
                 "check the routes and the firewall",
             )
 
 
-def _version_problem(found: object) -> str | None:
+def _version_problem(reported: object) -> str | None:
     """Describe what is wrong with the chandlery version that a process reported."""
-    own = version("chandlery")
-    if found == own:
+    own_version = version("chandlery")
+    if reported == own_version:
         return None
-    if isinstance(found, OSError):
-        return f"it does not answer: {shown_error(found)}"
-    has = f"chandlery {found}" if isinstance(found, str) else "no chandlery"
-    return f"it has {has}, but this machine has {own}: install the same everywhere"
+    if isinstance(reported, OSError):
+        return f"it does not answer: {format_redacted_error(reported)}"
+    installed = f"chandlery {reported}" if isinstance(reported, str) else "no chandlery"
+    return (
+        f"it has {installed}, but this machine has {own_version}: install the same "
+        "everywhere"
+    )

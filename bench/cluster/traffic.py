@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from chandlery.common.tcp_counters import read_connections, socket_owners
 
 
-class SentBytes:
+class SentBytesCounter:
     """The running totals of the bytes that components have sent to other hosts."""
 
     def __init__(self) -> None:

@@ -23,13 +23,13 @@ from chandlery.bench.cluster import placing
 from chandlery.bench.cluster.launch import open_cluster
 from chandlery.bench.cluster.preflight import ClusterPlan, preflight
 from chandlery.bench.commands.runs import (
-    headed,
+    format_headed_list,
     read_result,
     write_report,
 )
 from chandlery.bench.commands.workload_options import (
     NO_OPTIONS,
-    SERVICE_DIGEST,
+    SERVICE_DIGEST_KEY,
     ChosenWorkload,
     WorkloadOptions,
     new_workload,
@@ -38,61 +38,70 @@ from chandlery.bench.commands.workload_options import (
 )
 from chandlery.bench.errors import (
     BenchError,
-    Exit,
+    ExitCode,
     Fields,
     StorageError,
-    nearest,
-    reading,
-    shown,
+    converting_read_errors,
+    format_redacted_value,
+    suggest_closest_name,
 )
 from chandlery.bench.faults.commands import (
     command_errors,
     with_commands,
     without_commands,
 )
-from chandlery.bench.live.server import shown_live
+from chandlery.bench.live.server import serve_live_page
 from chandlery.bench.load.actors import WorkerLost
 from chandlery.bench.load.generator import calibrate
 from chandlery.bench.load.workers import (
     WorkerSettings,
-    default_generators,
+    default_generator_count,
     open_pool,
-    restored_settings,
+    settings_for_resume,
     worker_settings,
 )
 from chandlery.bench.progress import Terminal
-from chandlery.bench.report.difference import conditions, differences
+from chandlery.bench.report.difference import manifest_differences, metric_differences
 from chandlery.bench.report.throughput import allowance_sentence
-from chandlery.bench.results.allowance import ALLOWANCE, Allowance, allowance_of
+from chandlery.bench.results.allowance import (
+    ALLOWANCE_KEY,
+    CpuAllowance,
+    stored_allowance,
+)
 from chandlery.bench.results.descriptor import (
-    BIGGER,
     PRIMARY,
     ROLES,
     STANDBY,
+    VERTICAL_TOPOLOGY,
     ComponentRoles,
 )
-from chandlery.bench.results.folder import MANIFEST, RunFolder, read_json, write_json
+from chandlery.bench.results.folder import (
+    MANIFEST_FILE,
+    RunFolder,
+    read_json,
+    write_json,
+)
 from chandlery.bench.results.machine import machine_facts, package_versions
 from chandlery.bench.running.campaign import (
     BackgroundInstall,
     Campaign,
     expected_minutes,
-    fault_cells,
-    how_to_go_on,
+    plan_fault_trials,
+    resume_hint,
 )
 from chandlery.bench.running.session import run_loop
 from chandlery.bench.targets.remote import with_accounts
 from chandlery.bench.targets.spec import (
     CENTRAL_RUNGS,
     TargetSpec,
-    across_sites,
     components_of,
-    is_started_here,
+    describe_placements,
+    distinct_roles,
+    is_local_target,
     parse_target,
     parse_targets,
-    roles_of,
-    standing,
     with_detection,
+    with_multi_region,
 )
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.reading import (
@@ -101,45 +110,51 @@ from chandlery.bench.workload.reading import (
     parse_scenario,
 )
 from chandlery.bench.workload.scenario import (
-    FAULTS_OF_VALIDATORS,
-    GENERATOR,
+    GENERATOR_ROLE,
     SEED_MAX,
+    VALIDATOR_ONLY_FAULTS,
     Fault,
     Scenario,
     faults_for,
 )
-from chandlery.bench.workload.settings import Problems
+from chandlery.bench.workload.settings import ScenarioErrors
 from chandlery.bench.workload.shop import SHOP
 from chandlery.common.documents import read_text
-from chandlery.common.showing import HIDDEN
+from chandlery.common.showing import REDACTED
 
-SCENARIO = "scenario.toml"
-SECRETS = "secrets.json"
-STOPPED = 128  # Exit codes from 128 up mean that a signal stopped the run.
+SCENARIO_FILE = "scenario.toml"
+SECRETS_FILE = "secrets.json"
+SIGNAL_EXIT_BASE = 128  # Exit codes from 128 up mean that a signal stopped the run.
 
 
 def run(arguments: argparse.Namespace) -> int:
     """Start or resume a run, and print its report."""
     terminal = Terminal()
     cluster = getattr(arguments, "cluster", "")
-    crew = worker_settings(arguments.generators, arguments.workers, cluster)
+    workers = worker_settings(arguments.generators, arguments.workers, cluster)
     if getattr(arguments, "resume", None) is not None:
         stored = _stored_scenario(arguments.resume).workload
-        named = _named(arguments, stored)
-        _check_is_same(arguments, named)
-        going_on = resume(arguments.resume, terminal, crew, named, _options(arguments))
+        named_scenario = _named_scenario(arguments, stored)
+        _check_resume_options(arguments, named_scenario)
+        going_on = resume(
+            arguments.resume,
+            terminal,
+            workers,
+            named_scenario,
+            _workload_options(arguments),
+        )
         return measure_and_report(going_on, arguments.resume, arguments.json)
-    workload = new_workload(_options(arguments))
+    workload = new_workload(_workload_options(arguments))
     scenario, targets = _scenario_and_targets(arguments, workload)
     specs = with_workload(parse_targets(targets), workload)
     if not arguments.target and len(targets) < len(scenario.targets) and workload:
-        terminal.say(
+        terminal.print_line(
             f"of the scenario's targets, {', '.join(targets)} can run the workload"
         )
     if scenario.sites and not cluster:
-        _check_generators(crew, len(scenario.sites))
-        for line in standing(scenario.sites, specs):
-            terminal.say(line)
+        _check_generators(workers, len(scenario.sites))
+        for line in describe_placements(scenario.sites, specs):
+            terminal.print_line(line)
     if arguments.accounts:
         if not any(spec.is_remote for spec in specs):
             raise BenchError("--accounts is for chains that run elsewhere (chain=URL)")
@@ -147,31 +162,31 @@ def run(arguments: argparse.Namespace) -> int:
     seed = scenario.seed if arguments.seed is None else arguments.seed
     if abs(seed) > SEED_MAX:
         raise BenchError("--seed is a whole number of at most 2^63")
-    terminal.say(
+    terminal.print_line(
         f"scenario {scenario.name} ({scenario.size}), seed {seed}, "
         f"{len(targets)} target(s), about {expected_minutes(scenario, targets)} min"
     )
-    request = Request(
+    request = RunRequest(
         scenario,
         targets,
         Path(arguments.out),
         seed,
         str(arguments.accounts),
-        crew,
+        workers,
         getattr(arguments, "beside", 0),
         # Only `chandlery compare` serves a web page with live progress. That command is
         # recognised by its --resume option.
         is_live=hasattr(arguments, "resume"),
-        chooses_generators=crew is None,
+        chooses_generators=workers is None,
         workload=workload,
     )
     request = with_cluster(request, terminal)
-    folder = new_folder(request)
-    work = run_all(request, terminal, folder)
+    folder = create_run_folder(request)
+    work = measure_all_targets(request, terminal, folder)
     return measure_and_report(work, folder.path, arguments.json)
 
 
-def _options(arguments: argparse.Namespace) -> WorkloadOptions:
+def _workload_options(arguments: argparse.Namespace) -> WorkloadOptions:
     return WorkloadOptions(
         getattr(arguments, "workload", None), getattr(arguments, "service", "")
     )
@@ -185,9 +200,9 @@ def _scenario_and_targets(
     sites = getattr(arguments, "sites", "")
 
     def chosen(scenario: Scenario) -> tuple[str, ...]:
-        usual = across_sites(scenario.targets) if sites else scenario.targets
+        usual = with_multi_region(scenario.targets) if sites else scenario.targets
         if workload is not None and not arguments.target:
-            return workload.usual_targets(usual)
+            return workload.supported_targets(usual)
         return tuple(arguments.target or usual)
 
     scenario = load_scenario(
@@ -200,15 +215,19 @@ def _scenario_and_targets(
 
 
 def _stored_scenario(run: Path) -> Scenario:
-    with reading(Exit.STORAGE):
-        return parse_scenario(read_text(RunFolder.open(run).path / SCENARIO), SCENARIO)
+    with converting_read_errors(ExitCode.STORAGE):
+        return parse_scenario(
+            read_text(RunFolder.open(run).path / SCENARIO_FILE), SCENARIO_FILE
+        )
 
 
-def default_workers(scenario: Scenario, allowance: Allowance) -> WorkerSettings | None:
+def default_workers(
+    scenario: Scenario, allowance: CpuAllowance
+) -> WorkerSettings | None:
     """Return the load generator processes for a run whose options name none. Only a
     load sweep needs more than this process. Each generator serves one site.
     """
-    count = min(default_generators(int(machine_cores())), scenario.customers)
+    count = min(default_generator_count(int(machine_cores())), scenario.customers)
     if allowance.method:
         # Generators that shared a core would be the limit before any of them had used
         # enough CPU to invalidate a probe.
@@ -217,19 +236,21 @@ def default_workers(scenario: Scenario, allowance: Allowance) -> WorkerSettings 
     return WorkerSettings(count) if scenario.knee and count > 1 else None
 
 
-def with_cluster(request: "Request", terminal: Terminal) -> "Request":
+def with_cluster(request: "RunRequest", terminal: Terminal) -> "RunRequest":
     """Check the cluster, if the run has one, and add its plan to the request."""
-    scenario, crew = request.scenario, request.crew
-    if crew is None or not crew.is_cluster:
+    scenario, workers = request.scenario, request.workers
+    if workers is None or not workers.is_cluster:
         if scenario.hosts or any(fault.whole_host for fault in scenario.faults):
             raise BenchError("the scenario's [[host]] and whole_host need --cluster")
         return request
     specs = with_workload(parse_targets(tuple(request.targets)), request.workload)
-    plan = run_loop(preflight(crew, scenario, specs, terminal))
+    plan = run_loop(preflight(workers, scenario, specs, terminal))
     return dataclasses.replace(request, cluster=plan)
 
 
-def _named(arguments: argparse.Namespace, workload: WorkloadProfile) -> Scenario | None:
+def _named_scenario(
+    arguments: argparse.Namespace, workload: WorkloadProfile
+) -> Scenario | None:
     """Return the scenario that the user named for a stored run, if any."""
     if getattr(arguments, "scenario", None) is None:
         return None
@@ -241,21 +262,21 @@ def _named(arguments: argparse.Namespace, workload: WorkloadProfile) -> Scenario
     )
 
 
-def _check_generators(crew: WorkerSettings | None, places: int) -> None:
+def _check_generators(workers: WorkerSettings | None, site_count: int) -> None:
     """Check that the load generator settings suit a run with several geographic sites.
 
     The generators must be local, because they connect through TCP proxies on this
     machine. Each generator serves one site, so their number must be a multiple of the
     number of sites. Raises BenchError otherwise.
     """
-    if crew is None:
+    if workers is None:
         return
-    if crew.address:
+    if workers.address:
         raise BenchError("--workers cannot be used with several sites")
-    if crew.count is None or crew.count % places:
+    if workers.count is None or workers.count % site_count:
         raise BenchError(
-            f"--generators: each generator serves one site, so {places} sites "
-            f"need a multiple of {places}"
+            f"--generators: each generator serves one site, so {site_count} sites "
+            f"need a multiple of {site_count}"
         )
 
 
@@ -264,48 +285,55 @@ def measure_and_report(run: Coroutine[Any, Any, Any], path: Path, as_json: bool)
     disk is full or a worker is lost, report the partial results and print the command
     that resumes it.
     """
-    why, stopped = "", 0
+    reason, stopped = "", 0
     try:
         run_loop(run)
     except KeyboardInterrupt:
-        why, stopped = "stopped by Ctrl-C", 128 + signal.SIGINT
+        reason, stopped = "stopped by Ctrl-C", 128 + signal.SIGINT
     except SystemExit as told:
-        why, stopped = "stopped by a signal", int(told.code or 0)
+        reason, stopped = "stopped by a signal", int(told.code or 0)
     except StorageError as full:
-        why, stopped = f"{full}; make room there", int(full.exit_code)
+        reason, stopped = f"{full}; make room there", int(full.exit_code)
     except WorkerLost as lost:
-        why, stopped = f"{lost}; start it again", int(lost.exit_code)
-    if stopped and not (path / MANIFEST).is_file():
-        print(f"\nchandlery: {why} before anything was measured", file=sys.stderr)
+        reason, stopped = f"{lost}; start it again", int(lost.exit_code)
+    if stopped and not (path / MANIFEST_FILE).is_file():
+        print(f"\nchandlery: {reason} before anything was measured", file=sys.stderr)
         return stopped
     code = write_report(path, as_json)
-    if why:
-        print(f"\nchandlery: {why}. {how_to_go_on(path)}", file=sys.stderr)
+    if reason:
+        print(f"\nchandlery: {reason}. {resume_hint(path)}", file=sys.stderr)
     return stopped or code
 
 
-def _check_is_same(arguments: argparse.Namespace, named: Scenario | None) -> None:
+def _check_resume_options(
+    arguments: argparse.Namespace, named_scenario: Scenario | None
+) -> None:
     """Raise BenchError if an option given with --resume differs from the value that the
     run was started with. The new value would otherwise be silently ignored.
     """
     run: Path = RunFolder.open(arguments.resume).path
-    manifest = read_json(run / MANIFEST)
+    manifest = read_json(run / MANIFEST_FILE)
     kept_targets = None
     if arguments.target:
-        kept_targets = [*targets_of(run, Fields(manifest, MANIFEST))]
+        kept_targets = [*stored_target_texts(run, Fields(manifest, MANIFEST_FILE))]
     cities = getattr(arguments, "sites", "")
     sites = manifest.get("scenario", {}).get("sites", ())
-    asked: dict[str, tuple[object, object]] = {
+    options: dict[str, tuple[object, object]] = {
         "--sites": (cities or None, ",".join(site["name"] for site in sites)),
         "--target": (arguments.target, kept_targets),
         "--seed": (arguments.seed, manifest.get("seed")),
         "--accounts": (arguments.accounts or None, manifest.get("accounts")),
     }
-    if named is not None:
-        named = without_secrets(named, parse_targets(named.targets))
-        with reading():
-            asked["--scenario"] = (named.source, read_text(run / SCENARIO))
-    for flag, (given, kept) in asked.items():
+    if named_scenario is not None:
+        named_scenario = without_secrets(
+            named_scenario, parse_targets(named_scenario.targets)
+        )
+        with converting_read_errors():
+            options["--scenario"] = (
+                named_scenario.source,
+                read_text(run / SCENARIO_FILE),
+            )
+    for flag, (given, kept) in options.items():
         if given is not None and given != kept:
             raise BenchError(
                 f"{run} was begun with another {flag.strip('-')}, which it must keep: "
@@ -317,7 +345,7 @@ def reproduce(arguments: argparse.Namespace) -> int:
     """Repeat a run from its manifest, and compare the new results with the old."""
     path: Path = arguments.manifest
     if path.is_dir():
-        path = path / MANIFEST
+        path = path / MANIFEST_FILE
     manifest = read_json(path)
     for field in ("scenario_source", "target_texts", "seed"):
         if field not in manifest:
@@ -326,44 +354,61 @@ def reproduce(arguments: argparse.Namespace) -> int:
                 "done again; name a newer one"
             )
     fields = Fields(manifest, str(path))
-    source, texts = fields.text("scenario_source"), targets_of(path.parent, fields)
-    seed = fields.integer("seed", low=-SEED_MAX, high=SEED_MAX)
+    source, texts = (
+        fields.text("scenario_source"),
+        stored_target_texts(path.parent, fields),
+    )
+    seed = fields.read_integer("seed", low=-SEED_MAX, high=SEED_MAX)
     now = {"packages": package_versions(), "machine": machine_facts(path.parent)}
-    about = conditions({k: manifest[k] for k in now}, now)
+    run_changes = manifest_differences({k: manifest[k] for k in now}, now)
     terminal = Terminal()
-    terminal.say(headed("This differs from then in", about, "nothing recorded").strip())
+    terminal.print_line(
+        format_headed_list(
+            "This differs from then in", run_changes, "nothing recorded"
+        ).strip()
+    )
     stored = parse_scenario(source, "manifest's scenario")
-    named = _named(arguments, stored.workload)
-    if named and not any(fault.inject for fault in stored.faults):
+    named_scenario = _named_scenario(arguments, stored.workload)
+    if named_scenario and not any(fault.inject for fault in stored.faults):
         raise BenchError("--scenario is for runs whose faults had shell commands")
-    scenario = with_commands(stored, named)
-    request = Request(
+    scenario = with_commands(stored, named_scenario)
+    request = RunRequest(
         scenario,
         texts,
         Path(arguments.out),
         seed,
         str(manifest.get("accounts", "")),
-        restored_settings(
+        settings_for_resume(
             manifest.get("generators"),
             worker_settings(None, arguments.workers, getattr(arguments, "cluster", "")),
         ),
         workload=stored_workload(
-            stored.workload, manifest, path.parent, _options(arguments), terminal.say
+            stored.workload,
+            manifest,
+            path.parent,
+            _workload_options(arguments),
+            terminal.print_line,
         ),
     )
     request = with_cluster(request, terminal)
-    folder = new_folder(request)
-    work = run_all(request, terminal, folder)
+    folder = create_run_folder(request)
+    work = measure_all_targets(request, terminal, folder)
     code = measure_and_report(work, folder.path, arguments.json)
-    is_whole = code < STOPPED
+    is_whole = code < SIGNAL_EXIT_BASE
     if is_whole and (path.parent / "targets").is_dir() and not arguments.json:
-        found = differences(read_result(path.parent), read_result(folder.path))
-        print(headed("Now over then", [d.sentence for d in found], "nothing in both"))
+        metric_changes = metric_differences(
+            read_result(path.parent), read_result(folder.path)
+        )
+        print(
+            format_headed_list(
+                "Now over then", [d.sentence for d in metric_changes], "nothing in both"
+            )
+        )
     return code
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class RunRequest:
     """The parameters of a benchmark run.
 
     `accounts` names a file of funded accounts, for chains that the benchmark does not
@@ -376,8 +421,8 @@ class Request:
     out: Path
     seed: int
     accounts: str = ""
-    crew: WorkerSettings | None = None
-    beside: int = 0
+    workers: WorkerSettings | None = None
+    install_group: int = 0
     is_live: bool = False
     """Whether to serve a web page that shows the run's progress."""
     cluster: ClusterPlan | None = None
@@ -388,60 +433,62 @@ class Request:
     """The user's workload. The default is the built-in shop."""
 
 
-def new_folder(request: Request) -> RunFolder:
+def create_run_folder(request: RunRequest) -> RunFolder:
     """Create the folder of a new run and store its scenario."""
     # Unknown target names are refused before anything is created.
     specs = parse_targets(tuple(request.targets))
     folder = RunFolder.create(request.out, request.scenario.name)
-    keep_targets(folder, specs)
+    save_target_secrets(folder, specs)
     source = without_secrets(request.scenario, specs).source
-    (folder.path / SCENARIO).write_text(source, encoding="utf-8")
+    (folder.path / SCENARIO_FILE).write_text(source, encoding="utf-8")
     return folder
 
 
-async def run_all(
-    request: Request, terminal: Terminal, folder: RunFolder | None = None
+async def measure_all_targets(
+    request: RunRequest, terminal: Terminal, folder: RunFolder | None = None
 ) -> RunFolder:
     """Measure every target and return the run's folder, without writing a report.
 
     A caller that needs the folder even after an interruption should create it with
-    `new_folder` and pass it in.
+    `create_run_folder` and pass it in.
     """
-    folder = folder or new_folder(request)
+    folder = folder or create_run_folder(request)
     specs = with_accounts(parse_targets(tuple(request.targets)), request.accounts)
     specs = with_workload(specs, request.workload)
     manifest = new_manifest(request.scenario, specs, request.seed, folder)
     manifest["accounts"] = request.accounts
     if request.workload is not None and request.workload.service_digest:
-        manifest[SERVICE_DIGEST] = request.workload.service_digest
+        manifest[SERVICE_DIGEST_KEY] = request.workload.service_digest
     if request.scenario.knee is not None:
         allowance = allowance_for(request.scenario, specs, request.cluster is not None)
-        manifest[ALLOWANCE] = asdict(allowance)
-        terminal.say(allowance_sentence(allowance))
-    allowance, crew = allowance_of(manifest), request.crew
+        manifest[ALLOWANCE_KEY] = asdict(allowance)
+        terminal.print_line(allowance_sentence(allowance))
+    allowance, workers = stored_allowance(manifest), request.workers
     for warning in size_warnings(specs, allowance):
-        terminal.say(warning)
+        terminal.print_line(warning)
     if request.chooses_generators:
-        crew = default_workers(request.scenario, allowance)
-    page = shown_live(folder.path, terminal) if request.is_live else nullcontext()
+        workers = default_workers(request.scenario, allowance)
+    page = serve_live_page(folder.path, terminal) if request.is_live else nullcontext()
     async with page:
         terminal("calibrating the load generator")
         manifest["calibration"] = asdict(await calibrate(request.scenario.client))
         campaign = Campaign(request.scenario, specs, folder, manifest, terminal)
-        campaign.beside = BackgroundInstall(request.beside)
+        campaign.background_install = BackgroundInstall(request.install_group)
         campaign.workload = request.workload.file if request.workload else None
-        await _complete(campaign, crew, manifest, request.cluster)
+        await _run_remaining_trials(campaign, workers, manifest, request.cluster)
     return folder
 
 
-def size_warnings(specs: Sequence[TargetSpec], allowance: Allowance) -> Iterator[str]:
+def size_warnings(
+    specs: Sequence[TargetSpec], allowance: CpuAllowance
+) -> Iterator[str]:
     """Yield a warning if a target's name promises larger servers than it gets."""
     if not allowance.method and any(spec.size > 1 for spec in specs):
         yield "-size-N has no effect, because no server's CPU is limited"
-    if allowance.method and any(spec.text == BIGGER for spec in specs):
+    if allowance.method and any(spec.text == VERTICAL_TOPOLOGY for spec in specs):
         yield (
-            f"{BIGGER} gets the same CPU allowance as the other targets; for larger "
-            f"servers, use {BIGGER}-size-2"
+            f"{VERTICAL_TOPOLOGY} gets the same CPU allowance as the other targets; "
+            f"for larger servers, use {VERTICAL_TOPOLOGY}-size-2"
         )
 
 
@@ -454,21 +501,23 @@ def _servers_max(specs: Sequence[TargetSpec]) -> int:
 
 def allowance_for(
     scenario: Scenario, specs: Sequence[TargetSpec], is_cluster: bool
-) -> Allowance:
+) -> CpuAllowance:
     """Choose the CPU allowance that every server of a run gets in the load sweep."""
     cores = scenario.knee.server_cores if scenario.knee else 0
     if is_cluster:
-        return Allowance(reason="the servers ran on the hosts of a cluster")
+        return CpuAllowance(reason="the servers ran on the hosts of a cluster")
     if any(spec.is_remote for spec in specs):
-        return Allowance(reason="the servers of an external target cannot be limited")
+        return CpuAllowance(
+            reason="the servers of an external target cannot be limited"
+        )
     if cores == 0:
-        return Allowance(reason="the scenario lets the servers share the machine")
+        return CpuAllowance(reason="the scenario lets the servers share the machine")
     if any(load.of_knee for load in scenario.loads):
-        return Allowance(reason="a load with of_knee needs a sweep without a limit")
+        return CpuAllowance(reason="a load with of_knee needs a sweep without a limit")
     return plan_allowance(_servers_max(specs), cores)
 
 
-def check_allowance(begun: Allowance, specs: Sequence[TargetSpec]) -> None:
+def check_allowance(begun: CpuAllowance, specs: Sequence[TargetSpec]) -> None:
     """Raise BenchError if a resumed run cannot give its servers the same allowance."""
     if not begun.method:
         return
@@ -491,27 +540,29 @@ async def resume(
     """Resume an interrupted run. If the run uses remote load generators, `crew` gives
     their current address. If its faults have shell commands, `named` supplies them.
     """
-    folder, stored, manifest = open_again(path)
+    folder, stored, manifest = reopen_run(path)
     scenario = with_commands(stored, named)
-    specs = specs_of(path, Fields(manifest, MANIFEST))
+    specs = stored_target_specs(path, Fields(manifest, MANIFEST_FILE))
     specs = with_accounts(specs, manifest.get("accounts", ""))
-    workload = stored_workload(stored.workload, manifest, path, options, terminal.say)
+    workload = stored_workload(
+        stored.workload, manifest, path, options, terminal.print_line
+    )
     specs = with_workload(specs, workload)
-    settings = restored_settings(manifest.get("generators"), crew)
+    settings = settings_for_resume(manifest.get("generators"), crew)
     plan = None
     if settings is not None and settings.is_cluster:
         plan = await preflight(settings, scenario, specs, terminal)
-        plan.check_is_same(manifest["cluster"])
-    check_allowance(allowance_of(manifest), specs)
-    terminal.say("reading what was measured")
+        plan.check_matches_manifest(manifest["cluster"])
+    check_allowance(stored_allowance(manifest), specs)
+    terminal.print_line("reading what was measured")
     campaign = Campaign(scenario, specs, folder, manifest, terminal)
     campaign.workload = workload.file if workload else None
-    async with shown_live(folder.path, terminal):
-        await _complete(campaign, settings, manifest, plan)
+    async with serve_live_page(folder.path, terminal):
+        await _run_remaining_trials(campaign, settings, manifest, plan)
     return folder
 
 
-async def _complete(
+async def _run_remaining_trials(
     campaign: Campaign,
     settings: WorkerSettings | None,
     manifest: dict[str, Any],
@@ -526,10 +577,10 @@ async def _complete(
                 opening = open_cluster(plan, settings.count)
                 campaign.cluster = await stack.enter_async_context(opening)
                 pool = campaign.cluster.pool
-                manifest.setdefault("cluster", plan.recorded())
-            manifest["generators"] = settings.recorded(len(pool))
+                manifest.setdefault("cluster", plan.as_manifest_entry())
+            manifest["generators"] = settings.as_manifest_entry(len(pool))
             campaign.pool = pool
-        campaign.save()
+        campaign.save_manifest()
         await campaign.run()
 
 
@@ -550,7 +601,7 @@ def new_manifest(
         "run": folder.path.name,
         "started_at": time.time(),
         "targets": [spec.name for spec in specs],
-        "target_texts": [spec.shown for spec in specs],
+        "target_texts": [spec.redacted_text for spec in specs],
         "seed": seed,
         "machine": machine_facts(folder.path),
         "packages": package_versions(),
@@ -567,48 +618,55 @@ def without_secrets(scenario: Scenario, specs: list[TargetSpec]) -> Scenario:
     scenario = without_commands(scenario)
     source = scenario.source
     for spec in specs:
-        source = source.replace(spec.text, spec.shown)
-    safe = {spec.text: spec.shown for spec in specs}
+        source = source.replace(spec.text, spec.redacted_text)
+    safe = {spec.text: spec.redacted_text for spec in specs}
     targets = tuple(safe.get(text, text) for text in scenario.targets)
     return dataclasses.replace(scenario, source=source, targets=targets)
 
 
-def keep_targets(folder: RunFolder, specs: list[TargetSpec]) -> None:
+def save_target_secrets(folder: RunFolder, specs: list[TargetSpec]) -> None:
     """Save the full target URLs for `--resume`, if any of them contains a secret. They
     go into a separate file that only its owner can read.
     """
-    if any(spec.shown != spec.text for spec in specs):
+    if any(spec.redacted_text != spec.text for spec in specs):
         texts = {"target_texts": [spec.text for spec in specs]}
-        write_json(folder.path / SECRETS, texts, private=True)
+        write_json(folder.path / SECRETS_FILE, texts, private=True)
 
 
-def targets_of(path: Path, manifest: Fields) -> tuple[str, ...]:
+def stored_target_texts(path: Path, manifest: Fields) -> tuple[str, ...]:
     """Return the targets of the run in `path` exactly as the user typed them, including
     any secrets in their URLs.
     """
-    kept = path / SECRETS
-    if kept.is_file():
-        manifest = Fields(read_json(kept), str(kept))
-    texts = manifest.texts("target_texts")
+    secrets_path = path / SECRETS_FILE
+    if secrets_path.is_file():
+        manifest = Fields(read_json(secrets_path), str(secrets_path))
+    texts = manifest.read_strings("target_texts")
     for text in texts:
-        if HIDDEN in text:
+        if REDACTED in text:
             raise BenchError(
-                f"{text} was given with a secret, which {kept} held: bring that file "
-                "back, or start a new run with --target"
+                f"{text} was given with a secret, which {secrets_path} held: bring "
+                "that file back, or start a new run with --target"
             )
     return texts
 
 
-def specs_of(path: Path, manifest: Fields) -> list[TargetSpec]:
+def stored_target_specs(path: Path, manifest: Fields) -> list[TargetSpec]:
     """Return the targets of a resumed run, with the names stored in its manifest. The
     stored names are used because a newer release might derive different names from
     URLs.
     """
-    named = zip(targets_of(path, manifest), manifest.texts("targets"), strict=True)
-    return [dataclasses.replace(parse_target(text), name=name) for text, name in named]
+    texts_and_names = zip(
+        stored_target_texts(path, manifest),
+        manifest.read_strings("targets"),
+        strict=True,
+    )
+    return [
+        dataclasses.replace(parse_target(text), name=name)
+        for text, name in texts_and_names
+    ]
 
 
-def open_again(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
+def reopen_run(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
     """Open an interrupted run in order to resume it.
 
     Raises BenchError if library versions have changed since the run began. The
@@ -616,7 +674,7 @@ def open_again(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
     report mentions the change.
     """
     folder = RunFolder.open(path)
-    manifest = read_json(path / MANIFEST)
+    manifest = read_json(path / MANIFEST_FILE)
     if "target_texts" not in manifest:
         raise BenchError(f"{path} was made before runs could be resumed; run it again")
     now = package_versions()
@@ -634,14 +692,14 @@ def open_again(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
             "two versions cannot be mixed: start a new run, or install the manifest's "
             "versions"
         )
-    with reading(Exit.STORAGE):
-        text = read_text(path / SCENARIO)
+    with converting_read_errors(ExitCode.STORAGE):
+        text = read_text(path / SCENARIO_FILE)
     manifest["resumed"].append(time.time())
     # Trials were skipped for lack of time, so give the resumed run a new time budget.
     if manifest["left_out"]:
         manifest["spent_s"] = 0.0
         manifest["left_out"] = []
-    return folder, parse_scenario(text, SCENARIO), manifest
+    return folder, parse_scenario(text, SCENARIO_FILE), manifest
 
 
 # Checks for unknown targets and for faults that match no component
@@ -649,15 +707,15 @@ def open_again(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
 
 def target_errors(scenario: Scenario, texts: Sequence[str], where: str) -> list[str]:
     """Return error messages for invalid target names and for invalid faults."""
-    problems, specs = Problems(), []
+    problems, specs = ScenarioErrors(), []
     for text in texts:
-        with problems.collected("targets"):
+        with problems.collecting("targets"):
             specs.append(parse_target(text))
     if is_whole := not problems.lines:
         external = [spec.name for spec in specs if spec.is_remote]
         problems.lines += command_errors(scenario, external, where)
     faults = _fault_problems(scenario, specs, where, is_whole).lines
-    placed = [*placing.errors_of(scenario.hosts or (), where)]
+    placed = [*placing.host_table_errors(scenario.hosts or (), where)]
     if is_whole and not placed:
         placed += _unmatched_names(scenario, specs, where)
     return [*problems.lines, *faults, *placed]
@@ -669,18 +727,25 @@ def _unmatched_names(
     """Yield an error for each name in a `holds` list that is no component or role. The
     scenario's own targets count too, so that `--target` can select some of them.
     """
-    own = [parse_target(text) for text in scenario.targets if is_started_here(text)]
-    parts = [part for spec in (*specs, *own) for part in components_of(spec).items()]
-    known = {name for part in parts for name in part} - {PRIMARY}
+    default_specs = [
+        parse_target(text) for text in scenario.targets if is_local_target(text)
+    ]
+    parts = [
+        part
+        for spec in (*specs, *default_specs)
+        for part in components_of(spec).items()
+    ]
+    known_names = {name for part in parts for name in part} - {PRIMARY}
     tables = [("site", number, one.holds) for number, one in enumerate(scenario.sites)]
     tables += [("host", n, one.holds) for n, one in enumerate(scenario.hosts or ())]
     for table, number, holds in tables:
         for name in holds:
-            if name not in known and (table, name) != ("host", GENERATOR):
+            if name not in known_names and (table, name) != ("host", GENERATOR_ROLE):
                 yield (
                     f"{where}.{table}[{number}].holds: no target has a component or "
-                    f"role {shown(name)}; there are {', '.join(sorted(known))}"
-                    f"{nearest(name, known)}"
+                    f"role {format_redacted_value(name)}; there are "
+                    f"{', '.join(sorted(known_names))}"
+                    f"{suggest_closest_name(name, known_names)}"
                 )
 
 
@@ -692,82 +757,95 @@ def check_faults(scenario: Scenario, specs: Sequence[TargetSpec], where: str) ->
 
 def _fault_problems(
     scenario: Scenario, specs: Sequence[TargetSpec], where: str, is_whole: bool
-) -> Problems:
+) -> ScenarioErrors:
     """Collect the errors in a scenario's faults.
 
     `is_whole` says whether `specs` contains all targets of the run. Only then is it an
     error for a fault to match no component.
     """
-    problems = Problems()
+    problems = ScenarioErrors()
     if not scenario.faults:
         return problems
     parts = {spec.name: components_of(spec) for spec in specs}
     for number, fault in enumerate(scenario.faults):
         if fault.inject:
             continue  # A command needs no component.
-        place = f"{where}.fault[{number}]"
-        with problems.collected("fault"):
+        location = f"{where}.fault[{number}]"
+        with problems.collecting("fault"):
             for spec in specs:
-                is_hit = fault.site or {*fault.roles} & {*roles_of([parts[spec.name]])}
+                is_hit = fault.site or {*fault.roles} & {
+                    *distinct_roles([parts[spec.name]])
+                }
                 if is_hit and fault in faults_for(scenario, spec.name, fault.trial):
                     with_detection(spec, fault.detection_s)
             # Two kinds of fault need not match a component. A fault with `site` set
             # always affects that site. A fault with `trial` set is skipped if nothing
             # matches, so that --target works with any shipped scenario.
             if not fault.site:
-                _check_names(fault, parts, place)
+                _check_names(fault, parts, location)
             if is_whole and not fault.site and not fault.trial:
-                _check_reach(scenario, fault, parts, place)
+                _check_fault_matches(scenario, fault, parts, location)
     if problems.lines or not is_whole or not any(parts.values()):
         return problems
     is_shared = any(faults_for(scenario, name) for name in parts)
-    if not is_shared and not fault_cells(scenario, specs, 0):
-        named = dict.fromkeys(n for f in scenario.faults for n in f.targets or f.roles)
+    if not is_shared and not plan_fault_trials(scenario, specs, 0):
+        fault_targets = dict.fromkeys(
+            n for f in scenario.faults for n in f.targets or f.roles
+        )
         problems.add(
             "fault",
-            f"{where}: nothing would be broken: its faults are for {', '.join(named)}, "
-            f"and this run has {', '.join(parts)}",
+            f"{where}: nothing would be broken: its faults are for "
+            f"{', '.join(fault_targets)}, and this run has {', '.join(parts)}",
         )
     return problems
 
 
-def _check_names(fault: Fault, parts: Mapping[str, ComponentRoles], place: str) -> None:
+def _check_names(
+    fault: Fault, parts: Mapping[str, ComponentRoles], location: str
+) -> None:
     for name in fault.targets:
-        if name not in parts and not is_started_here(name):
-            known = [*parts, *CENTRAL_RUNGS]
+        if name not in parts and not is_local_target(name):
+            known_names = [*parts, *CENTRAL_RUNGS]
             raise BenchError(
-                f"{place}.targets: there is no target '{name}'; this run has "
-                f"{', '.join(parts)}{nearest(name, known)}"
+                f"{location}.targets: there is no target '{name}'; this run has "
+                f"{', '.join(parts)}{suggest_closest_name(name, known_names)}"
             )
-    roles = ROLES.union([STANDBY], roles_of(parts.values()))
+    roles = ROLES.union([STANDBY], distinct_roles(parts.values()))
     for role in fault.roles:
         if role not in roles:
             raise BenchError(
-                f"{place}.roles: there is no role '{role}'; there are "
-                f"{', '.join(sorted(roles))}{nearest(role, roles)}"
+                f"{location}.roles: there is no role '{role}'; there are "
+                f"{', '.join(sorted(roles))}{suggest_closest_name(role, roles)}"
             )
 
 
-def _check_reach(
-    scenario: Scenario, fault: Fault, parts: Mapping[str, ComponentRoles], place: str
+def _check_fault_matches(
+    scenario: Scenario, fault: Fault, parts: Mapping[str, ComponentRoles], location: str
 ) -> None:
     """Raise BenchError if a fault matches no component of the targets it is for."""
-    meant = {name: parts[name] for name in parts if fault in faults_for(scenario, name)}
-    there = roles_of(meant.values())
-    if meant and fault.kind in FAULTS_OF_VALIDATORS and "validator" not in there:
+    affected = {
+        name: parts[name] for name in parts if fault in faults_for(scenario, name)
+    }
+    available_roles = distinct_roles(affected.values())
+    if (
+        affected
+        and fault.kind in VALIDATOR_ONLY_FAULTS
+        and "validator" not in available_roles
+    ):
         raise BenchError(
-            f"{place}.kind: nothing would be broken: '{fault.kind}' can be made on "
-            f"validators alone, and is for {', '.join(meant)}"
+            f"{location}.kind: nothing would be broken: '{fault.kind}' can be made on "
+            f"validators alone, and is for {', '.join(affected)}"
         )
-    if not meant or set(fault.roles) & set(there):
+    if not affected or set(fault.roles) & set(available_roles):
         return
-    if there:
+    if available_roles:
         raise BenchError(
-            f"{place}.roles: nothing would be broken: {', '.join(meant)} has no "
-            f"{' or '.join(fault.roles)}, only {', '.join(there)}"
+            f"{location}.roles: nothing would be broken: {', '.join(affected)} has no "
+            f"{' or '.join(fault.roles)}, only {', '.join(available_roles)}"
         )
     if fault.targets:
         raise BenchError(
-            f"{place}.targets: nothing can be broken in {', '.join(meant)}, which is "
+            f"{location}.targets: nothing can be broken in {', '.join(affected)}, "
+            "which is "
             "known by its URL alone; give the fault 'inject' and 'heal' commands"
         )

@@ -6,7 +6,7 @@ from importlib.resources import files
 
 from chandlery.bench.errors import BenchError
 
-EXAMPLE = files("chandlery") / "examples" / "tokens"
+EXAMPLE_DIR = files("chandlery") / "examples" / "tokens"
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -14,7 +14,7 @@ def run(arguments: argparse.Namespace) -> int:
     folder = arguments.folder
     contents = {
         folder / source.name: source.read_bytes()
-        for source in sorted(EXAMPLE.iterdir(), key=lambda source: source.name)
+        for source in sorted(EXAMPLE_DIR.iterdir(), key=lambda source: source.name)
         if source.is_file()
     }
     try:

@@ -22,30 +22,35 @@ from typing import TYPE_CHECKING
 from chandlery.bench.analysis.orders import check_orders
 from chandlery.bench.analysis.spof import (
     SPOF_FILE,
-    Cell,
-    Matrix,
-    Seen,
-    Span,
-    as_json,
+    BrowserImpact,
+    FaultResult,
+    SpofMatrix,
+    TimeSpan,
+    baseline_action_times_s,
+    baseline_p99s_ms,
+    browser_impact,
+    matrix_as_json,
     operation_verdict,
-    save,
-    seen_of,
-    usual_p99s,
-    usual_s,
-    well_again_s,
-    with_loss,
+    recovery_time_s,
+    save_matrices,
+    with_data_loss,
 )
-from chandlery.bench.analysis.spof import lines as table_of
-from chandlery.bench.errors import BenchError, Exit, nearest, within
-from chandlery.bench.faults.injector import KINDS, NotRun
+from chandlery.bench.analysis.spof import format_matrix as table_of
+from chandlery.bench.errors import (
+    BenchError,
+    ExitCode,
+    check_range,
+    suggest_closest_name,
+)
+from chandlery.bench.faults.injector import KINDS, FaultUnavailable
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import PRIMARY
-from chandlery.bench.results.folder import folder_for
-from chandlery.bench.results.samples import Act, Record
+from chandlery.bench.results.folder import command_results_folder
+from chandlery.bench.results.samples import BrowserAction, Record
 from chandlery.bench.running.session import (
-    AGAIN_S,
-    BETWEEN_S,
-    LOOKS,
+    AUDIT_READS_MAX,
+    PAUSE_BETWEEN_FAULTS_S,
+    RECOVERY_TIMEOUT_S,
     OrderSource,
     SteadyLoad,
     SteadySession,
@@ -55,21 +60,23 @@ from chandlery.bench.running.session import (
 from chandlery.bench.targets.spec import (
     TargetSpec,
     components_of,
+    describe_placements,
     parse_local_targets,
-    standing,
 )
 from chandlery.bench.workload.fault_kinds import MACHINE_LOSS
-from chandlery.common.installed import how_to_get_extras
+from chandlery.common.installed import extras_install_hint
 
 if TYPE_CHECKING:
-    from chandlery.bench.running.browser import PageVisits
+    from chandlery.bench.running.browser import BrowserLoad
 
-QUIET_S = 4.0  # Seconds of load before the first fault, used to measure normal latency.
+BASELINE_S = (
+    4.0  # Seconds of load before the first fault, used to measure normal latency.
+)
 STAGE_S_MAX = 1500.0
-HOLD_S_MIN, HOLD_S_LONGEST = 5.0, 600.0
-FAULTS = (MACHINE_LOSS, "pause", "partition")
+HOLD_S_MIN, HOLD_S_LIMIT = 5.0, 600.0
+DEFAULT_FAULTS = (MACHINE_LOSS, "pause", "partition")
 # Faults for a whole site: all its machines fail, or it is partitioned from the rest.
-FAULTS_OF_SITES = (MACHINE_LOSS, "partition")
+DEFAULT_SITE_FAULTS = (MACHINE_LOSS, "partition")
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -78,19 +85,19 @@ def run(arguments: argparse.Namespace) -> int:
     """
     specs = parse_local_targets(tuple(arguments.targets))
     cities = getattr(arguments, "sites", "")
-    usual = FAULTS_OF_SITES if cities else FAULTS
-    faults = tuple(dict.fromkeys(arguments.fault or usual))
-    _check_known("there is no fault", faults, KINDS)
-    names = _sites_of(cities, specs)
+    default_faults = DEFAULT_SITE_FAULTS if cities else DEFAULT_FAULTS
+    faults = tuple(dict.fromkeys(arguments.fault or default_faults))
+    _check_known_names("there is no fault", faults, KINDS)
+    names = _parse_site_names(cities, specs)
     for spec in specs:
-        known = [*components_of(spec), *names]
-        _check_known(f"{spec.name} has no", arguments.component, known)
-    within("--hold", arguments.hold, HOLD_S_MIN, HOLD_S_LONGEST)
+        known_names = [*components_of(spec), *names]
+        _check_known_names(f"{spec.name} has no", arguments.component, known_names)
+    check_range("--hold", arguments.hold, HOLD_S_MIN, HOLD_S_LIMIT)
     is_browser = arguments.shopper == "browser"
     if is_browser:
         if find_spec("selenium") is None:
             raise BenchError(
-                f"driving a browser needs selenium: {how_to_get_extras('browser')}"
+                f"driving a browser needs selenium: {extras_install_hint('browser')}"
             )
         from chandlery.bench.running.browser import browser_paths
 
@@ -98,7 +105,7 @@ def run(arguments: argparse.Namespace) -> int:
         for spec in specs:
             if spec.kind == "synthetic":
                 raise BenchError(f"--shopper browser: {spec.name} has no page")
-    folder = folder_for("spof", arguments.into, Path(arguments.out))
+    folder = command_results_folder("spof", arguments.into, Path(arguments.out))
     terminal = Terminal()
     plans = [
         SpofPlan(
@@ -117,23 +124,23 @@ def run(arguments: argparse.Namespace) -> int:
     for plan in plans:
         terminal.prefix = f"{plan.target}: "
         matrices.append(run_loop(run_matrix(plan, terminal)))
-        save(folder / SPOF_FILE, matrices)
+        save_matrices(folder / SPOF_FILE, matrices)
     terminal.prefix = ""
     if arguments.json:
-        json.dump([as_json(matrix) for matrix in matrices], sys.stdout, indent=2)
+        json.dump([matrix_as_json(matrix) for matrix in matrices], sys.stdout, indent=2)
         print()
     else:
         for matrix in matrices:
             print("\n".join(["", *table_of(matrix)]))
         print(f"\nwritten to {(folder / SPOF_FILE).resolve()}")
     if any(cell.has_wrong_orders for m in matrices for cell in m.cells):
-        return Exit.CHECK_FAILED
+        return ExitCode.CHECK_FAILED
     if any(matrix.missing is not None for matrix in matrices):
-        return Exit.INVALID_MEASUREMENT
-    return Exit.OK
+        return ExitCode.INVALID_MEASUREMENT
+    return ExitCode.OK
 
 
-def _sites_of(cities: str, specs: Sequence[TargetSpec]) -> list[str]:
+def _parse_site_names(cities: str, specs: Sequence[TargetSpec]) -> list[str]:
     """Return the site names in a `--sites` value. Raises BenchError if a target cannot
     span several sites.
     """
@@ -141,17 +148,19 @@ def _sites_of(cities: str, specs: Sequence[TargetSpec]) -> list[str]:
         return []
     from chandlery.bench.workload.sites import sites_of
 
-    standing(sites_of(cities), specs)
+    describe_placements(sites_of(cities), specs)
     return [site.name for site in sites_of(cities)]
 
 
-def _check_known(lacking: str, names: Iterable[str], known: Iterable[str]) -> None:
-    known = list(known)
+def _check_known_names(
+    problem: str, names: Iterable[str], known_names: Iterable[str]
+) -> None:
+    known_names = list(known_names)
     for name in names:
-        if name not in known:
+        if name not in known_names:
             raise BenchError(
-                f"{lacking} '{name}'; there are {', '.join(known)}"
-                f"{nearest(name, known)}"
+                f"{problem} '{name}'; there are {', '.join(known_names)}"
+                f"{suggest_closest_name(name, known_names)}"
             )
 
 
@@ -161,7 +170,7 @@ class SpofPlan:
 
     target: str
     folder: Path
-    faults: Sequence[str] = FAULTS
+    faults: Sequence[str] = DEFAULT_FAULTS
     components: Sequence[str] = ()
     hold_s_min: float = 5.0
     hold_s_max: float = 30.0
@@ -173,42 +182,44 @@ class SpofPlan:
 
 
 @dataclass(slots=True)
-class Shown:
+class StageResults:
     """Results collected so far from one instance of the target."""
 
-    cells: list[Cell] = field(default_factory=list)
-    quiet: list[Span] = field(default_factory=list)
+    cells: list[FaultResult] = field(default_factory=list)
+    quiet: list[TimeSpan] = field(default_factory=list)
     lost: set[str] = field(default_factory=set)
     duplicated: set[str] = field(default_factory=set)
-    visits: "PageVisits | None" = None
+    visits: "BrowserLoad | None" = None
 
 
-async def run_matrix(plan: SpofPlan, terminal: Terminal) -> Matrix:
+async def run_matrix(plan: SpofPlan, terminal: Terminal) -> SpofMatrix:
     """Test every pair of component and fault on one target. If the target cannot be
     measured, the result's `missing` field holds the reason.
     """
-    done: list[Cell] = []
-    matrix = Matrix(plan.target, "", (), ())
+    results: list[FaultResult] = []
+    matrix = SpofMatrix(plan.target, "", (), ())
     number = 0
     try:
         is_complete = False
         while not is_complete:
             number += 1
-            before = len(done)
-            matrix, is_complete = await _one_stage(plan, number, done, terminal)
+            before = len(results)
+            matrix, is_complete = await _run_stage(plan, number, results, terminal)
             if not is_complete:
-                terminal.say("did not recover; the next fault gets a fresh target")
-            if len(done) == before:
+                terminal.print_line(
+                    "did not recover; the next fault gets a fresh target"
+                )
+            if len(results) == before:
                 break
     except (BenchError, OSError) as error:
-        terminal.say(f"could not be measured: {error}")
-        return dataclasses.replace(matrix, cells=tuple(done), missing=str(error))
+        terminal.print_line(f"could not be measured: {error}")
+        return dataclasses.replace(matrix, cells=tuple(results), missing=str(error))
     return matrix
 
 
-async def _one_stage(
-    plan: SpofPlan, number: int, done: list[Cell], terminal: Terminal
-) -> tuple[Matrix, bool]:
+async def _run_stage(
+    plan: SpofPlan, number: int, tested: list[FaultResult], terminal: Terminal
+) -> tuple[SpofMatrix, bool]:
     """Start the target and inject the untested faults, stopping if it fails to recover.
 
     Return the results so far, and whether all faults have been tested.
@@ -222,61 +233,68 @@ async def _one_stage(
         plan.faults,
         sites=plan.sites,
     )
-    shown = Shown()
+    stage = StageResults()
     async with AsyncExitStack() as stack:
         session = await stack.enter_async_context(steady_load(load, terminal))
-        if await session.well(AGAIN_S) is None:
+        if await session.wait_until_healthy(RECOVERY_TIMEOUT_S) is None:
             raise BenchError("not every operation worked before the first fault")
         if plan.browser:
-            from chandlery.bench.running.browser import open_page_visits
+            from chandlery.bench.running.browser import open_browser_load
 
             terminal("opening the shop's page")
-            opened = open_page_visits(session, load.folder)
-            shown.visits = await stack.enter_async_context(opened)
+            opened = open_browser_load(session, load.folder)
+            stage.visits = await stack.enter_async_context(opened)
         quiet_s = session.now_s
-        await session.wait(QUIET_S)
-        shown.quiet.append(Span(quiet_s, session.now_s))
-        has_primary = await session.holder(PRIMARY) is not None
-        for asked, fault in _todo(plan, session, done, has_primary):
-            terminal(f"{fault} {asked}")
-            cell = await _one_cell(plan, session, asked, fault, shown)
-            shown.cells.append(dataclasses.replace(cell, stage=stage_name))
+        await session.wait(BASELINE_S)
+        stage.quiet.append(TimeSpan(quiet_s, session.now_s))
+        has_primary = await session.component_with_role(PRIMARY) is not None
+        for component, fault in _untested_faults(plan, session, tested, has_primary):
+            terminal(f"{fault} {component}")
+            cell = await _run_one_fault(plan, session, component, fault, stage)
+            stage.cells.append(dataclasses.replace(cell, stage=stage_name))
             if cell.not_run is None and cell.well_again_s is None:
                 break
     # Evaluate the faults only after the load has ended, because operations in progress
     # have no record yet.
-    usual = usual_p99s(session.records, session.operations, shown.quiet)
-    judged = [
-        judge(cell, session.records, session.operations, usual) for cell in shown.cells
+    baseline_p99s = baseline_p99s_ms(session.records, session.operations, stage.quiet)
+    with_verdicts = [
+        add_operation_verdicts(cell, session.records, session.operations, baseline_p99s)
+        for cell in stage.cells
     ]
     page_usual_s: dict[str, float] = {}
-    if shown.visits is not None:
-        page_usual_s = usual_s(shown.visits.acts, shown.quiet[0])
-        judged = [_with_page(cell, shown.visits.acts, page_usual_s) for cell in judged]
-    done += judged
-    for cell in judged:
-        terminal.say(_line(cell))
-    matrix = Matrix(
+    if stage.visits is not None:
+        page_usual_s = baseline_action_times_s(stage.visits.actions, stage.quiet[0])
+        with_verdicts = [
+            _add_browser_impact(cell, stage.visits.actions, page_usual_s)
+            for cell in with_verdicts
+        ]
+    tested += with_verdicts
+    for cell in with_verdicts:
+        terminal.print_line(_progress_line(cell))
+    matrix = SpofMatrix(
         plan.target,
         session.descriptor.durability,
         session.operations,
-        tuple(done),
+        tuple(tested),
         None,
-        usual,
+        baseline_p99s,
         page_usual_s,
     )
-    return matrix, not list(_todo(plan, session, done, has_primary))
+    return matrix, not list(_untested_faults(plan, session, tested, has_primary))
 
 
-def _todo(
-    plan: SpofPlan, session: SteadySession, done: Sequence[Cell], has_primary: bool
+def _untested_faults(
+    plan: SpofPlan,
+    session: SteadySession,
+    tested: Sequence[FaultResult],
+    has_primary: bool,
 ) -> Iterator[tuple[str, str]]:
     """Yield the (component, fault) pairs that have not been tested yet.
 
     "primary" is tested as an extra entry after the named components. It stands for
     whichever database is the primary at that time, which changes with each failover.
     """
-    have = {(cell.asked, cell.fault) for cell in done}
+    tested_pairs = {(cell.asked, cell.fault) for cell in tested}
     names = [component.name for component in session.descriptor.components]
     names += [PRIMARY] if has_primary else []
     names += [site.name for site in session.scenario.sites]
@@ -285,36 +303,42 @@ def _todo(
             raise BenchError(f"{plan.target} has no '{name}'; it has {names}")
     for name in plan.components or names:
         for fault in plan.faults:
-            if (name, fault) not in have:
+            if (name, fault) not in tested_pairs:
                 yield name, fault
 
 
-async def _one_cell(
-    plan: SpofPlan, session: SteadySession, asked: str, fault: str, shown: Shown
-) -> Cell:
+async def _run_one_fault(
+    plan: SpofPlan,
+    session: SteadySession,
+    component_or_role: str,
+    fault: str,
+    stage: StageResults,
+) -> FaultResult:
     """Inject one fault, undo it, and check for lost or duplicated orders. The effect on
-    each operation is added to the result later, by `judge`.
+    each operation is added to the result later, by `add_operation_verdicts`.
     """
-    visits, limits_s = shown.visits, (plan.hold_s_min, plan.hold_s_max)
-    until = None if visits is None else visits.succeed
-    cell = await break_part(session, asked, fault, limits_s, until)
+    browser_load, limits_s = stage.visits, (plan.hold_s_min, plan.hold_s_max)
+    until = None if browser_load is None else browser_load.wait_for_success
+    cell = await inject_and_recover(session, component_or_role, fault, limits_s, until)
     if cell.not_run is not None:
         return cell
-    lost, duplicated = await new_losses(session, shown)
-    seen = None
-    if visits is not None:
-        seen = Seen({}, 0, *await visits.count_orders(session))
-    await session.wait(BETWEEN_S)
-    return dataclasses.replace(cell, lost=lost, duplicated=duplicated, seen=seen)
+    lost, duplicated = await new_losses(session, stage)
+    browser = None
+    if browser_load is not None:
+        browser = BrowserImpact(
+            {}, 0, *await browser_load.count_order_anomalies(session)
+        )
+    await session.wait(PAUSE_BETWEEN_FAULTS_S)
+    return dataclasses.replace(cell, lost=lost, duplicated=duplicated, seen=browser)
 
 
-async def break_part(
+async def inject_and_recover(
     session: SteadySession,
     asked: str,
     fault: str,
     limits_s: tuple[float, float],
     until: Callable[[float, float], Awaitable[object]] | None = None,
-) -> Cell:
+) -> FaultResult:
     """Inject a fault, undo it, and wait for the target to recover.
 
     `asked` is a component name or "primary". `limits_s` holds the fault's minimum and
@@ -323,27 +347,27 @@ async def break_part(
     undone. The callback receives the fault's start time and the seconds left of the
     maximum duration.
     """
-    holder = await session.holder(PRIMARY)
+    holder = await session.component_with_role(PRIMARY)
     component = (holder or asked) if asked == PRIMARY else asked
     roles = {part.name: part.role for part in session.descriptor.components}
     held_role = PRIMARY if holder == component else ""
-    cell = Cell(component, roles.get(component, ""), held_role, fault, asked)
+    cell = FaultResult(component, roles.get(component, ""), held_role, fault, asked)
     if component == PRIMARY:
         return dataclasses.replace(cell, not_run="nobody was the primary then")
     try:
-        begun_s, method = await session.begin(fault, component)
-    except NotRun as reason:
+        begun_s, method = await session.begin_fault(fault, component)
+    except FaultUnavailable as reason:
         return dataclasses.replace(cell, not_run=str(reason))
     at_least_s, at_most_s = limits_s
     await session.wait(at_least_s)
     if at_most_s > at_least_s:
         session.progress("held until everything works again")
-        await session.well(begun_s + at_most_s - session.now_s)
+        await session.wait_until_healthy(begun_s + at_most_s - session.now_s)
     if until is not None:
         await until(begun_s, max(0.0, begun_s + at_most_s - session.now_s))
-    ended_s = await session.end()
+    ended_s = await session.end_fault()
     session.progress("undone; waiting until everything works")
-    is_well = await session.well(AGAIN_S) is not None
+    is_well = await session.wait_until_healthy(RECOVERY_TIMEOUT_S) is not None
     return dataclasses.replace(
         cell,
         method=method,
@@ -355,7 +379,7 @@ async def break_part(
 
 
 async def new_losses(
-    source: OrderSource, shown: Shown
+    source: OrderSource, shown: StageResults
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the orders that were lost, and those duplicated, since the last call. If
     orders seem lost, the stored orders are read again, because a node may only be
@@ -363,9 +387,9 @@ async def new_losses(
     """
     settled = list(source.records)
     lost, twice = set[str](), set[str]()
-    for look in range(LOOKS):
-        if look:
-            await source.wait(BETWEEN_S)
+    for attempt in range(AUDIT_READS_MAX):
+        if attempt:
+            await source.wait(PAUSE_BETWEEN_FAULTS_S)
         verdict = check_orders(settled, (await source.audit()).orders)
         lost = {*verdict.lost, *verdict.altered} - shown.lost
         twice = set(verdict.duplicated) - shown.duplicated
@@ -376,44 +400,46 @@ async def new_losses(
     return tuple(sorted(lost)), tuple(sorted(twice))
 
 
-def judge(
-    cell: Cell,
+def add_operation_verdicts(
+    cell: FaultResult,
     records: Sequence[Record],
     operations: Sequence[str],
     usual: dict[str, float | None],
-) -> Cell:
+) -> FaultResult:
     """Add the effect on each kind of operation to the result of one fault. `usual`
     holds each operation's p99 latency without faults.
     """
     if cell.not_run is not None:
         return cell
-    span = Span(cell.begun_s, cell.ended_s)
+    span = TimeSpan(cell.begun_s, cell.ended_s)
     verdicts = {
         name: operation_verdict(records, name, span, usual[name], cell.watched_to_s)
         for name in operations
     }
     again_s = cell.well_again_s
     if again_s is not None:
-        again_s = well_again_s(records, span, cell.watched_to_s)
+        again_s = recovery_time_s(records, span, cell.watched_to_s)
     return dataclasses.replace(
-        cell, operations=with_loss(verdicts, cell.lost), well_again_s=again_s
+        cell, operations=with_data_loss(verdicts, cell.lost), well_again_s=again_s
     )
 
 
-def _with_page(cell: Cell, acts: Sequence[Act], usual: dict[str, float]) -> Cell:
+def _add_browser_impact(
+    cell: FaultResult, acts: Sequence[BrowserAction], baseline_s: dict[str, float]
+) -> FaultResult:
     """Add the delays that browser users experienced to the result of one fault."""
     if cell.seen is None:
         return cell
-    span = Span(cell.begun_s, cell.ended_s)
-    seen = seen_of(acts, span, usual, cell.watched_to_s)
+    span = TimeSpan(cell.begun_s, cell.ended_s)
+    browser = browser_impact(acts, span, baseline_s, cell.watched_to_s)
     counts = cell.seen.orders_doubled, cell.seen.orders_lost
     return dataclasses.replace(
-        cell, seen=Seen(seen.without_s, seen.pages_lost, *counts)
+        cell, seen=BrowserImpact(browser.without_s, browser.pages_lost, *counts)
     )
 
 
-def _line(cell: Cell) -> str:
-    who = f"{cell.fault} {cell.component}" + (f" ({cell.office})" * bool(cell.office))
+def _progress_line(cell: FaultResult) -> str:
+    label = f"{cell.fault} {cell.component}" + (f" ({cell.office})" * bool(cell.office))
     if cell.not_run is not None:
-        return f"{who}: not run, {cell.not_run}"
-    return f"{who}: {cell.worst.value}"
+        return f"{label}: not run, {cell.not_run}"
+    return f"{label}: {cell.worst_impact.value}"

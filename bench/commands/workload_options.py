@@ -12,13 +12,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.clients.interface import Progress
+from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.loading import WorkloadFile, changed_files, load_workload
 from chandlery.bench.targets.spec import TargetSpec, application_errors, parse_target
 from chandlery.bench.workload.profile import Application, WorkloadProfile
 
-SERVICE_DIGEST = "service_sha256"
+SERVICE_DIGEST_KEY = "service_sha256"
 """The manifest's key for the digest of `--service`, which may contain a secret."""
 
 
@@ -51,25 +51,25 @@ class ChosenWorkload:
     def supports(self, spec: TargetSpec) -> bool:
         """Return whether the file has a class for the target's backend."""
         classes = {"chain": self.file.chain, "central": self.file.service}
-        return not spec.world or classes[spec.world] is not None
+        return not spec.backend or classes[spec.backend] is not None
 
-    def usual_targets(self, texts: Sequence[str]) -> tuple[str, ...]:
+    def supported_targets(self, texts: Sequence[str]) -> tuple[str, ...]:
         """Return those of a scenario's targets that can run the workload. If none can,
         return all, so that their errors are reported.
         """
-        usable = [text for text in texts if not self._errors_of(parse_target(text))]
+        usable = [text for text in texts if not self._target_errors(parse_target(text))]
         return tuple(usable or texts)
 
-    def _errors_of(self, spec: TargetSpec) -> list[str]:
+    def _target_errors(self, spec: TargetSpec) -> list[str]:
         if not self.supports(spec):
-            needed = "ChainWorkload" if spec.world == "chain" else "ServiceWorkload"
+            needed = "ChainWorkload" if spec.backend == "chain" else "ServiceWorkload"
             name = self.file.source.path.name
             return [f"the target {spec.name} needs a {needed}, and {name} has none"]
         return application_errors([replace(spec, application=self.application)])
 
     def errors(self, specs: Sequence[TargetSpec]) -> list[str]:
         """Return a message for each target that cannot run the workload."""
-        return [error for spec in specs for error in self._errors_of(spec)]
+        return [error for spec in specs for error in self._target_errors(spec)]
 
 
 def with_workload(
@@ -111,7 +111,7 @@ def stored_workload(
     manifest: Mapping[str, Any],
     run: Path,
     options: WorkloadOptions,
-    say: Progress,
+    say: ProgressCallback,
 ) -> ChosenWorkload | None:
     """Execute the workload of the stored run in the folder `run`, if it is unchanged.
     `options` may say where the file is now.
@@ -134,7 +134,7 @@ def stored_workload(
             f"{', '.join(map(str, changed))} changed after {run} was begun, so it is "
             "not executed: restore it, or begin a new run"
         )
-    if manifest.get(SERVICE_DIGEST) != options.service_digest:
+    if manifest.get(SERVICE_DIGEST_KEY) != options.service_digest:
         raise BenchError(f"{run} was begun with another --service; repeat that option")
     say(f"executing the workload {path}, which is unchanged")
     return new_workload(replace(options, path=path))

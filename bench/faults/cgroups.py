@@ -8,14 +8,14 @@ Supervisors put each component in its own cgroup if CHANDLERY_CGROUP names a cgr
 folder. All components of a local target communicate over loopback, so a small eBPF
 program, assembled here, drops or counts the packets of all sockets in one cgroup. A
 partition acts like a pulled cable: nothing is answered or refused. Delay (see
-`equipment.Relays`) and IPv6 are not supported.
+`equipment.LinkRelays`) and IPv6 are not supported.
 
 Tracepoints count every fsync(2) and fdatasync(2) in a cgroup without stopping the
 process, which shows whether a server really waits for the disk. Writes with O_SYNC or
 O_DSYNC, sync_file_range(2) and msync(2) are not counted.
 
-Both features need root and cgroup2, but no tool or kernel module. `no_cgroups` and
-`no_fsyncs` report what is missing.
+Both features need root and cgroup2, but no tool or kernel module. `why_no_cgroups` and
+`why_no_fsync_counter` report what is missing.
 
 Source: bpf(2); Linux Documentation/bpf/standardization/instruction-set.rst and
 include/uapi/linux/bpf.h (numbers of commands, helpers, program and attach types);
@@ -41,7 +41,7 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.bench.errors import BenchError
-from chandlery.common.processes.children import CGROUP_SETTING
+from chandlery.common.processes.children import CGROUP_ENV_VAR
 
 SYS_BPF = {"x86_64": 321, "aarch64": 280}.get(platform.machine())
 MAP_CREATE, MAP_LOOKUP, PROG_LOAD, PROG_ATTACH, PROG_DETACH = 0, 1, 5, 8, 9
@@ -54,9 +54,9 @@ LICENCE = b"Apache-2.0"
 PORTS_MAX = 64
 
 # Byte offsets of the ports in an IPv4 packet without IP options, as used on loopback.
-SOURCE_PORT_AT, TARGET_PORT_AT = 20, 22
+SOURCE_PORT_OFFSET, DESTINATION_PORT_OFFSET = 20, 22
 CALL_LOOKUP, CALL_RANDOM, CALL_LOAD_BYTES = 1, 7, 26
-R0, R1, R2, R3, R4, R6, R7, FRAME = 0, 1, 2, 3, 4, 6, 7, 10
+R0, R1, R2, R3, R4, R6, R7, FRAME_POINTER = 0, 1, 2, 3, 4, 6, 7, 10
 
 EMPTY_TIMEOUT_S = 5.0
 POLL_S = 0.05
@@ -65,12 +65,14 @@ SYS_PERF_EVENT_OPEN = {"x86_64": 298, "aarch64": 241}.get(platform.machine())
 TYPE_TRACEPOINT = 2
 FLAG_PID_CGROUP, FLAG_CLOEXEC = 4, 8
 PERF_ATTRIBUTE_BYTES = 112
-CALLS = ("fsync", "fdatasync")
-MOUNTED = Path("/sys/kernel/tracing")
+FSYNC_SYSCALLS = ("fsync", "fdatasync")
+TRACEFS_MOUNT = Path("/sys/kernel/tracing")
 # A shell script that reads tracepoint ids when tracefs is not mounted. It mounts
 # tracefs, and is run in a private mount namespace.
-LOOK = 'mount -t tracefs none "$0" && cd "$0/events/syscalls" && cat {}'
-LOOK_TIMEOUT_S = 10
+TRACEPOINT_LOOKUP_SCRIPT = (
+    'mount -t tracefs none "$0" && cd "$0/events/syscalls" && cat {}'
+)
+TRACEPOINT_LOOKUP_TIMEOUT_S = 10
 
 
 class PacketDirection(IntEnum):
@@ -82,10 +84,10 @@ class PacketDirection(IntEnum):
     OUT = 1
 
 
-BOTH = (PacketDirection.IN, PacketDirection.OUT)
+BOTH_DIRECTIONS = (PacketDirection.IN, PacketDirection.OUT)
 
 
-class KernelRefusal(OSError):
+class BpfError(OSError):
     """The kernel rejected an eBPF operation. The message gives the reason."""
 
 
@@ -95,11 +97,11 @@ def _instruction(
     return struct.pack("<BBhi", code, target | source << 4, offset, value)
 
 
-def _move(target: int, value: int) -> bytes:
+def _move_immediate(target: int, value: int) -> bytes:
     return _instruction(0xB7, target, value=value)
 
 
-def _copy(target: int, source: int) -> bytes:
+def _move_register(target: int, source: int) -> bytes:
     return _instruction(0xBF, target, source)
 
 
@@ -107,13 +109,13 @@ def _add(target: int, value: int) -> bytes:
     return _instruction(0x07, target, value=value)
 
 
-def _call(helper: int) -> bytes:
+def _call_helper(helper: int) -> bytes:
     return _instruction(0x85, value=helper)
 
 
 EXIT = _instruction(0x95)
-DROP, PASS = _move(R0, 0) + EXIT, _move(R0, 1) + EXIT
-STEP = 8  # bytes per eBPF instruction
+DROP_PACKET, PASS_PACKET = _move_immediate(R0, 0) + EXIT, _move_immediate(R0, 1) + EXIT
+INSTRUCTION_BYTES = 8  # bytes per eBPF instruction
 
 
 def drop_program(share: float = 1.0, ports: Sequence[int] = (), at: int = 0) -> bytes:
@@ -122,17 +124,19 @@ def drop_program(share: float = 1.0, ports: Sequence[int] = (), at: int = 0) -> 
     """
     if len(ports) > PORTS_MAX:
         raise ValueError(f"at most {PORTS_MAX} ports in one filter")
-    chance = DROP
+    chance = DROP_PACKET
     if share < 1.0:
         limit = int(share * 2**32)
         limit = limit - 2**32 if limit >= 2**31 else limit
         # Drop the packet if a random 32-bit number is below `limit`; otherwise let it
         # pass.
-        chance = _call(CALL_RANDOM) + _instruction(0xA6, R0, offset=2, value=limit)
-        chance += PASS + DROP
+        chance = _call_helper(CALL_RANDOM) + _instruction(
+            0xA6, R0, offset=2, value=limit
+        )
+        chance += PASS_PACKET + DROP_PACKET
     if not ports:
         return chance
-    return _port_match(ports, at) + PASS + chance
+    return _port_match(ports, at) + PASS_PACKET + chance
 
 
 def _port_match(ports: Sequence[int], at: int) -> bytes:
@@ -140,15 +144,15 @@ def _port_match(ports: Sequence[int], at: int) -> bytes:
     program jumps over the two instructions that follow this code.
     """
     load = (
-        _move(R2, at)
-        + _copy(R3, FRAME)
+        _move_immediate(R2, at)
+        + _move_register(R3, FRAME_POINTER)
         + _add(R3, -8)
-        + _move(R4, 2)
-        + _call(CALL_LOAD_BYTES)
+        + _move_immediate(R4, 2)
+        + _call_helper(CALL_LOAD_BYTES)
         # If the port could not be copied from the packet, jump past the port
         # comparisons.
         + _instruction(0x55, R0, offset=1 + len(ports))
-        + _instruction(0x69, R7, FRAME, -8)
+        + _instruction(0x69, R7, FRAME_POINTER, -8)
     )
     compare = b"".join(
         _instruction(0x15, R7, offset=len(ports) - number + 1, value=socket.htons(port))
@@ -162,19 +166,19 @@ def count_program(counter: int) -> bytes:
     return (
         # Load the packet length, which is the first field of `struct __sk_buff`.
         _instruction(0x61, R6, R1)
-        + _instruction(0x62, FRAME, offset=-4)
-        + _copy(R2, FRAME)
+        + _instruction(0x62, FRAME_POINTER, offset=-4)
+        + _move_register(R2, FRAME_POINTER)
         + _add(R2, -4)
         + _instruction(0x18, R1, 1, value=counter)
         + _instruction(0)
-        + _call(CALL_LOOKUP)
+        + _call_helper(CALL_LOOKUP)
         + _instruction(0x15, R0, offset=1)
         + _instruction(0xDB, R0, R6)
-        + PASS
+        + PASS_PACKET
     )
 
 
-def load(program: bytes) -> int:
+def load_program(program: bytes) -> int:
     """Load an eBPF program into the kernel, and return its file descriptor."""
     code = ctypes.create_string_buffer(program, len(program))
     licence = ctypes.create_string_buffer(LICENCE)
@@ -184,7 +188,7 @@ def load(program: bytes) -> int:
         struct.pack(
             "<IIQQIIQI",
             PROG_TYPE_CGROUP_SKB,
-            len(program) // STEP,
+            len(program) // INSTRUCTION_BYTES,
             ctypes.addressof(code),
             ctypes.addressof(licence),
             1,
@@ -210,12 +214,12 @@ def read_counter(counter: int) -> int:
     return int(struct.unpack("<Q", value.raw)[0])
 
 
-def attach(cgroup: int, program: int, way: PacketDirection) -> None:
+def attach_program(cgroup: int, program: int, way: PacketDirection) -> None:
     """Attach an eBPF program to a cgroup. Both are given as file descriptors."""
     _bpf(PROG_ATTACH, struct.pack("<IIII", cgroup, program, way, ALLOW_MULTI))
 
 
-def detach(cgroup: int, program: int, way: PacketDirection) -> None:
+def detach_program(cgroup: int, program: int, way: PacketDirection) -> None:
     """Detach an eBPF program from a cgroup."""
     _bpf(PROG_DETACH, struct.pack("<IIII", cgroup, program, way, 0))
 
@@ -226,13 +230,15 @@ def _bpf(
     log: "ctypes.Array[ctypes.c_char] | None" = None,
 ) -> int:
     if SYS_BPF is None:
-        raise KernelRefusal(errno.ENOSYS, f"no bpf(2) known for {platform.machine()}")
+        raise BpfError(errno.ENOSYS, f"no bpf(2) known for {platform.machine()}")
     padded = attributes.ljust(ATTRIBUTE_BYTES, b"\0")
     buffer = ctypes.create_string_buffer(padded, ATTRIBUTE_BYTES)
     result, number = _syscall(SYS_BPF, command, buffer, ATTRIBUTE_BYTES)
     if result < 0:
-        said = log.value.decode(errors="replace").strip() if log is not None else ""
-        raise KernelRefusal(number, f"bpf: {os.strerror(number)}. {said}".strip())
+        verifier_log = (
+            log.value.decode(errors="replace").strip() if log is not None else ""
+        )
+        raise BpfError(number, f"bpf: {os.strerror(number)}. {verifier_log}".strip())
     return result
 
 
@@ -246,17 +252,17 @@ def _syscall(number: int | None, *arguments: Any) -> tuple[int, int]:
 
 
 @dataclass(frozen=True, slots=True)
-class _Attached:
+class _AttachedProgram:
     """One filter program on one cgroup, with its open descriptors."""
 
     cgroup: int
     program: int
-    way: PacketDirection
+    direction: PacketDirection
 
     def remove(self) -> None:
         try:
-            detach(self.cgroup, self.program, self.way)
-        except KernelRefusal as error:
+            detach_program(self.cgroup, self.program, self.direction)
+        except BpfError as error:
             # The kernel has already detached the programs of a deleted cgroup.
             if error.errno != errno.ENOENT:
                 raise
@@ -275,57 +281,57 @@ class Cgroups:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._open: dict[str, int] = {}
-        self._cuts: list[_Attached] = []
-        self._counters: dict[str, tuple[int, _Attached]] = {}
-        self._before: str | None = None
-        self._branches: list[Cgroups] = []
+        self._cgroup_fds: dict[str, int] = {}
+        self._packet_filters: list[_AttachedProgram] = []
+        self._counters: dict[str, tuple[int, _AttachedProgram]] = {}
+        self._previous_setting: str | None = None
+        self._views: list[Cgroups] = []
 
     @classmethod
     def claim(cls) -> "Cgroups":
         """Return an instance for a new, uniquely named cgroup2 folder. Raises
         BenchError if this machine does not support cgroup packet filters.
         """
-        why = no_cgroups()
-        if why is not None:
-            raise BenchError(why)
-        root = _mount()
+        reason = why_no_cgroups()
+        if reason is not None:
+            raise BenchError(reason)
+        root = _cgroup2_mount()
         assert root is not None
         return cls(root / f"chandlery-{secrets.token_hex(4)}")
 
     def __enter__(self) -> "Cgroups":
         self.folder.mkdir()
-        self._before = os.environ.get(CGROUP_SETTING)
-        os.environ[CGROUP_SETTING] = str(self.folder)
+        self._previous_setting = os.environ.get(CGROUP_ENV_VAR)
+        os.environ[CGROUP_ENV_VAR] = str(self.folder)
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._before is None:
-            os.environ.pop(CGROUP_SETTING, None)
+        if self._previous_setting is None:
+            os.environ.pop(CGROUP_ENV_VAR, None)
         else:
-            os.environ[CGROUP_SETTING] = self._before
+            os.environ[CGROUP_ENV_VAR] = self._previous_setting
         self.close()
-        _remove(self.folder)
+        _remove_cgroups(self.folder)
 
-    def branch(self) -> "Cgroups":
+    def new_view(self) -> "Cgroups":
         """Return a view of the same cgroups whose filters can be removed separately.
         It is closed together with this object at the latest.
         """
-        self._branches.append(Cgroups(self.folder))
-        return self._branches[-1]
+        self._views.append(Cgroups(self.folder))
+        return self._views[-1]
 
     def close(self) -> None:
         """Undo every partition, stop counting, close all descriptors."""
-        while self._branches:
-            self._branches.pop().close()
+        while self._views:
+            self._views.pop().close()
         self.heal()
         for counter, attached in self._counters.values():
             attached.remove()
             os.close(counter)
         self._counters.clear()
-        for descriptor in self._open.values():
+        for descriptor in self._cgroup_fds.values():
             os.close(descriptor)
-        self._open.clear()
+        self._cgroup_fds.clear()
 
     def path(self, component: str) -> Path:
         """Return a component's cgroup, or raise BenchError if it has none."""
@@ -333,32 +339,36 @@ class Cgroups:
         if not path.is_dir():
             raise BenchError(
                 f"component '{component}' has no cgroup: was its supervisor started "
-                f"while {CGROUP_SETTING} was set?"
+                f"while {CGROUP_ENV_VAR} was set?"
             )
         return path
 
-    def isolate(self, component: str, ways: Iterable[PacketDirection] = BOTH) -> None:
+    def isolate(
+        self, component: str, ways: Iterable[PacketDirection] = BOTH_DIRECTIONS
+    ) -> None:
         """Drop all packets of a component in the directions `ways`, by default both."""
-        for way in ways:
-            self._drop(component, way, drop_program())
+        for direction in ways:
+            self._attach_filter(component, direction, drop_program())
 
     def lose(self, component: str, share: float) -> None:
         """Drop a random fraction `share` of the packets that a component receives."""
-        self._drop(component, PacketDirection.IN, drop_program(share))
+        self._attach_filter(component, PacketDirection.IN, drop_program(share))
 
-    def cut(self, component: str, ports: Sequence[int]) -> None:
+    def block_ports(self, component: str, ports: Sequence[int]) -> None:
         """Drop a component's packets to and from the given remote ports."""
-        self._drop(
-            component, PacketDirection.OUT, drop_program(1.0, ports, TARGET_PORT_AT)
+        self._attach_filter(
+            component,
+            PacketDirection.OUT,
+            drop_program(1.0, ports, DESTINATION_PORT_OFFSET),
         )
-        self._drop(
-            component, PacketDirection.IN, drop_program(1.0, ports, SOURCE_PORT_AT)
+        self._attach_filter(
+            component, PacketDirection.IN, drop_program(1.0, ports, SOURCE_PORT_OFFSET)
         )
 
     def heal(self) -> None:
         """Remove all filters."""
-        while self._cuts:
-            self._cuts.pop().remove()
+        while self._packet_filters:
+            self._packet_filters.pop().remove()
 
     def count(self, components: Iterable[str]) -> None:
         """Start counting the bytes that these components send."""
@@ -378,47 +388,51 @@ class Cgroups:
             name: read_counter(counter) for name, (counter, _) in self._counters.items()
         }
 
-    def _drop(self, component: str, way: PacketDirection, program: bytes) -> None:
-        self._cuts.append(self._attach(component, way, program))
+    def _attach_filter(
+        self, component: str, direction: PacketDirection, program: bytes
+    ) -> None:
+        self._packet_filters.append(self._attach(component, direction, program))
 
     def _attach(
-        self, component: str, way: PacketDirection, program: bytes
-    ) -> _Attached:
-        if component not in self._open:
+        self, component: str, direction: PacketDirection, program: bytes
+    ) -> _AttachedProgram:
+        if component not in self._cgroup_fds:
             path = self.path(component)
-            self._open[component] = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-        loaded = load(program)
-        attach(self._open[component], loaded, way)
-        return _Attached(self._open[component], loaded, way)
+            self._cgroup_fds[component] = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        loaded = load_program(program)
+        attach_program(self._cgroup_fds[component], loaded, direction)
+        return _AttachedProgram(self._cgroup_fds[component], loaded, direction)
 
 
-def no_cgroups() -> str | None:
+def why_no_cgroups() -> str | None:
     """Return why cgroup filters are unavailable, or None if they are available."""
     if os.geteuid() != 0:
         return "cutting links in the kernel needs root"
-    root = _mount()
+    root = _cgroup2_mount()
     if root is None:
         return "no cgroup2 file system is mounted here"
     if not os.access(root, os.W_OK):
         return f"the cgroup2 file system at {root} is read-only"
     try:
-        os.close(load(drop_program()))
-    except KernelRefusal as refusal:
+        os.close(load_program(drop_program()))
+    except BpfError as refusal:
         return f"the kernel takes no packet filters: {refusal}"
     return None
 
 
-def _mount() -> Path | None:
+def _cgroup2_mount() -> Path | None:
     """Return the mount point of cgroup2, or None."""
     try:
         lines = Path("/proc/self/mounts").read_text().splitlines()
     except OSError:
         return None
-    found = [fields[1] for line in lines if (fields := line.split())[2] == "cgroup2"]
-    return Path(found[0]) if found else None
+    mount_points = [
+        fields[1] for line in lines if (fields := line.split())[2] == "cgroup2"
+    ]
+    return Path(mount_points[0]) if mount_points else None
 
 
-def _remove(folder: Path) -> None:
+def _remove_cgroups(folder: Path) -> None:
     """Remove a folder of cgroups once its last process has ended."""
     deadline = time.monotonic() + EMPTY_TIMEOUT_S
     while folder.is_dir():
@@ -444,7 +458,8 @@ class FsyncCounter:
 
     def __init__(self, cgroups: Mapping[str, Path]) -> None:
         """Start counting. `cgroups` maps component names to their cgroup2 folders. Call
-        `no_fsyncs` first to check for support. Raises OSError if the kernel refuses.
+        `why_no_fsync_counter` first to check for support. Raises OSError if the kernel
+        refuses.
         """
         self._counters: dict[str, list[int]] = {}
         try:
@@ -482,37 +497,41 @@ class FsyncCounter:
             os.close(cgroup)
 
 
-def no_fsyncs() -> str | None:
+def why_no_fsync_counter() -> str | None:
     """Return why fsyncs cannot be counted on this machine, or None if they can."""
-    why = no_cgroups()
-    if why is not None:
-        return f"counting fsyncs takes cgroups: {why}"
+    reason = why_no_cgroups()
+    if reason is not None:
+        return f"counting fsyncs takes cgroups: {reason}"
     if SYS_PERF_EVENT_OPEN is None:
         return f"no perf_event_open(2) known for {platform.machine()}"
     try:
         numbers = _tracepoints()
     except (OSError, ValueError, subprocess.SubprocessError) as error:
         return f"the kernel's tracepoints cannot be read: {error}"
-    return None if len(numbers) == len(CALLS) else "the kernel traces no system calls"
+    return (
+        None
+        if len(numbers) == len(FSYNC_SYSCALLS)
+        else "the kernel traces no system calls"
+    )
 
 
 @cache
 def _tracepoints() -> tuple[int, ...]:
     """Return the kernel's tracepoint ids for entering fsync and fdatasync."""
-    files = [f"sys_enter_{call}/id" for call in CALLS]
-    events = MOUNTED / "events" / "syscalls"
+    files = [f"sys_enter_{call}/id" for call in FSYNC_SYSCALLS]
+    events = TRACEFS_MOUNT / "events" / "syscalls"
     if events.is_dir():
         return tuple(int((events / name).read_text()) for name in files)
     with tempfile.TemporaryDirectory(prefix="chandlery-trace-") as folder:
-        script = LOOK.format(" ".join(files))
-        told = subprocess.run(
+        script = TRACEPOINT_LOOKUP_SCRIPT.format(" ".join(files))
+        completed = subprocess.run(
             ["unshare", "--mount", "sh", "-c", script, folder],
             capture_output=True,
             text=True,
-            timeout=LOOK_TIMEOUT_S,
+            timeout=TRACEPOINT_LOOKUP_TIMEOUT_S,
             check=True,
         )
-    return tuple(int(word) for word in told.stdout.split())
+    return tuple(int(word) for word in completed.stdout.split())
 
 
 def _open_counter(tracepoint: int, cgroup: int, cpu: int) -> int:

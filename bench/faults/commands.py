@@ -1,6 +1,6 @@
 """Injects and heals a fault with a scenario's shell commands.
 
-    async with injected(fault, log, on_unhealed):
+    async with command_fault(fault, log, on_unhealed):
         await asyncio.sleep(10)
 
 The shell for `heal` starts before `inject`, in its own session, and waits for its
@@ -26,18 +26,19 @@ from pathlib import Path
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.workload.scenario import Fault, Scenario
-from chandlery.common.showing import HIDDEN, shown_without
+from chandlery.common.showing import REDACTED, redact_arguments
 
-LOG = "commands.log"
+LOG_FILE = "commands.log"
 OUTPUT_BYTES_MAX = 1 << 20
 POLL_S = 0.02
-VARIABLE = "CHANDLERY_FAULT_COMMAND"
+COMMAND_VARIABLE = "CHANDLERY_FAULT_COMMAND"
 # The command runs in a subshell and writes to standard error. Only the outer shell
 # holds standard output, so servers that the command leaves running do not inherit it.
-SCRIPT = (
-    f'read -r _; _c=${VARIABLE}; unset {VARIABLE}; (eval "$_c") </dev/null >&2; exit $?'
+SHELL_SCRIPT = (
+    f"read -r _; _c=${COMMAND_VARIABLE}; unset {COMMAND_VARIABLE}; "
+    '(eval "$_c") </dev/null >&2; exit $?'
 )
-EXIT_CODES = {126: " (not executable)", 127: " (command not found)"}
+EXIT_CODE_HINTS = {126: " (not executable)", 127: " (command not found)"}
 _WORD = re.compile(r"[^\s'\"=;&|<>()]+")
 # Matches the value after a word or an option that usually introduces a secret.
 _NAMED_SECRET = re.compile(
@@ -51,30 +52,32 @@ class CommandFailed(BenchError):
     """A fault's command failed or exceeded its time limit."""
 
 
-class Shell:
+class StandbyShell:
     """A shell that runs one command as soon as its standard input closes. The shell
     `before` cannot start its command until this one has ended.
     """
 
-    def __init__(self, name: str, command: str, before: "Shell | None" = None) -> None:
+    def __init__(
+        self, name: str, command: str, before: "StandbyShell | None" = None
+    ) -> None:
         self._name, self._command = name, command
         # A pipe would stay open in a server that the command leaves running.
         self._output = tempfile.TemporaryFile()  # noqa: SIM115
         self._process: subprocess.Popen[bytes] = subprocess.Popen(
-            ["/bin/sh", "-c", SCRIPT],
+            ["/bin/sh", "-c", SHELL_SCRIPT],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL if before is None else before._process.stdin,
             stderr=self._output,
-            env={**os.environ, VARIABLE: command},
+            env={**os.environ, COMMAND_VARIABLE: command},
             start_new_session=True,
         )
 
-    def release(self) -> None:
+    def start_command(self) -> None:
         """Start the command."""
         assert self._process.stdin is not None
         self._process.stdin.close()
 
-    async def ended(self, end_s: float) -> None:
+    async def wait_for_exit(self, end_s: float) -> None:
         """Wait until the command has ended, or until the monotonic time `end_s`."""
         while self._process.poll() is None and time.monotonic() < end_s:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
@@ -84,28 +87,28 @@ class Shell:
         what went wrong, or None if the command succeeded.
         """
         code = self._process.poll()
-        how = f"exited with code {code}{EXIT_CODES.get(code or 0, '')}"
+        problem = f"exited with code {code}{EXIT_CODE_HINTS.get(code or 0, '')}"
         if code is None:
-            how = "was stopped before it had finished"
+            problem = "was stopped before it had finished"
             with suppress(ProcessLookupError):
                 os.killpg(self._process.pid, signal.SIGKILL)
             self._process.wait()
         with self._output as output:
             data = os.pread(output.fileno(), OUTPUT_BYTES_MAX, 0)
-        text = shown_output(self._command, data.decode(errors="replace"))
-        with open(log, "a", encoding="utf-8", opener=_private) as file:
-            file.write(f"== {self._name} {how}\n{text.rstrip()}\n")
+        text = redact_output(self._command, data.decode(errors="replace"))
+        with open(log, "a", encoding="utf-8", opener=_open_private) as file:
+            file.write(f"== {self._name} {problem}\n{text.rstrip()}\n")
         if code is None:
-            how = "exceeded command_timeout_s"
+            problem = "exceeded command_timeout_s"
         where = "/".join(log.parts[-3:])
-        return None if code == 0 else f"the {self._name} command {how}; see {where}"
+        return None if code == 0 else f"the {self._name} command {problem}; see {where}"
 
 
-def _private(path: str, flags: int) -> int:
+def _open_private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
-def shown_output(command: str, output: str) -> str:
+def redact_output(command: str, output: str) -> str:
     """Return a command's output without the command's likely secrets, and without the
     values of the environment variables that it names.
     """
@@ -113,12 +116,12 @@ def shown_output(command: str, output: str) -> str:
     secrets += [secret.partition(":")[2] for secret in secrets]
     secrets += [os.environ.get(name, "") for name in re.findall(r"\$\{?(\w+)", command)]
     for secret in sorted(secrets, key=len, reverse=True):
-        output = output.replace(secret, HIDDEN) if len(secret) > 3 else output
-    return shown_without(_WORD.findall(command), output)
+        output = output.replace(secret, REDACTED) if len(secret) > 3 else output
+    return redact_arguments(_WORD.findall(command), output)
 
 
 @asynccontextmanager
-async def injected(
+async def command_fault(
     fault: Fault, log: Path, on_unhealed: Callable[[str], None]
 ) -> AsyncIterator[None]:
     """Run the fault's `inject` command, then the block, then its `heal` command.
@@ -126,25 +129,25 @@ async def injected(
     Raises CommandFailed, after healing, if `inject` fails. If `heal` fails, the
     callback `on_unhealed` receives the cause.
     """
-    heal = Shell("heal", fault.heal)
+    heal = StandbyShell("heal", fault.heal)
     try:
-        inject = Shell("inject", fault.inject, before=heal)
+        inject = StandbyShell("inject", fault.inject, before=heal)
         try:
-            inject.release()
-            await inject.ended(time.monotonic() + fault.command_timeout_s)
+            inject.start_command()
+            await inject.wait_for_exit(time.monotonic() + fault.command_timeout_s)
         finally:
             problem = inject.close(log)
         if problem is not None:
             raise CommandFailed(problem)
         yield
     finally:
-        heal.release()
+        heal.start_command()
         end_s = time.monotonic() + fault.command_timeout_s
         try:
-            await heal.ended(end_s)
+            await heal.wait_for_exit(end_s)
         finally:
             # If Ctrl-C arrives while the command runs, keep waiting for it.
-            await heal.ended(end_s)
+            await heal.wait_for_exit(end_s)
             if (problem := heal.close(log)) is not None:
                 on_unhealed(problem)
 
@@ -158,11 +161,11 @@ def without_commands(scenario: Scenario) -> Scenario:
     # Writing the text anew also drops its comments, which may hold older commands.
     tables, hidden = (
         tomlkit.parse(scenario.source).unwrap(),
-        {"inject": HIDDEN, "heal": HIDDEN},
+        {"inject": REDACTED, "heal": REDACTED},
     )
     tables["fault"] = [t | hidden if t.get("inject") else t for t in tables["fault"]]
     faults = tuple(
-        replace(fault, inject=HIDDEN, heal=HIDDEN) if fault.inject else fault
+        replace(fault, inject=REDACTED, heal=REDACTED) if fault.inject else fault
         for fault in scenario.faults
     )
     return replace(scenario, faults=faults, source=tomlkit.dumps(tables))
@@ -189,26 +192,26 @@ def command_errors(scenario: Scenario, external: list[str], where: str) -> list[
     """Return the errors in a scenario's commands and `[[external]]` tables. `external`
     names the run's targets that the benchmark does not start.
     """
-    lines, known = (
+    lines, hint = (
         [],
         f"this run's external targets are: {', '.join(external) or 'none'}",
     )
     for number, fault in enumerate(scenario.faults):
-        if HIDDEN in (fault.inject, fault.heal):
+        if REDACTED in (fault.inject, fault.heal):
             lines.append(
-                f"{where}.fault[{number}]: runs store no commands; replace {HIDDEN} "
+                f"{where}.fault[{number}]: runs store no commands; replace {REDACTED} "
                 "with your own"
             )
         elif fault.inject and not set(fault.targets) <= set(external):
             lines.append(
                 f"{where}.fault[{number}].targets: commands are for external targets; "
-                f"{known}"
+                f"{hint}"
             )
-    seen = [one.target for one in scenario.externals or () if one.target]
-    for number, name in enumerate(seen):
-        if name not in external or name in seen[:number]:
+    declared_targets = [one.target for one in scenario.externals or () if one.target]
+    for number, name in enumerate(declared_targets):
+        if name not in external or name in declared_targets[:number]:
             lines.append(
                 f"{where}.external[{number}].target: name one external target, once; "
-                f"{known}"
+                f"{hint}"
             )
     return lines

@@ -1,15 +1,15 @@
 """Injects fsync errors, full disks and clock offsets into one component.
 
-`FsyncErrors` attaches strace, which makes every fsync return EIO. Earlier writes stay
-in the page cache, so a program that trusts a later successful fsync loses data, as on a
-real disk (PostgreSQL's "fsyncgate", 2018).
+`FsyncErrorInjector` attaches strace, which makes every fsync return EIO. Earlier writes
+stay in the page cache, so a program that trusts a later successful fsync loses data, as
+on a real disk (PostgreSQL's "fsyncgate", 2018).
 
 `SmallDisk` moves a node's folder onto a small tmpfs before the node starts. A ballast
 file can then take the remaining space, so that the node gets ENOSPC. Mounting needs
 root. The data survives kill -9 of the node, but not a reboot.
 
-`Clocks` preloads a small library (`preload.c`, compiled here) that overrides the C
-library's wall clock. Time namespaces cannot shift that clock, and reading it makes no
+`ClockShifter` preloads a small library (`preload.c`, compiled here) that overrides the
+C library's wall clock. Time namespaces cannot shift that clock, and reading it makes no
 system call that could be intercepted. Monotonic clocks, timers and sleeps are
 unaffected, as are programs that do not use the C library (etcd).
 
@@ -34,23 +34,23 @@ import psutil
 
 from chandlery.bench.errors import BenchError
 
-CALLS = "fsync,fdatasync,sync_file_range"
+FSYNC_SYSCALLS = "fsync,fdatasync,sync_file_range"
 ATTACH_TIMEOUT_S = 20.0
 DETACH_TIMEOUT_S = 10.0
-ATTACHED = re.compile(rb"Process (\d+) attached|PTRACE_SEIZE, (\d+)\)")
-YAMA = Path("/proc/sys/kernel/yama/ptrace_scope")
+ATTACHED_PATTERN = re.compile(rb"Process (\d+) attached|PTRACE_SEIZE, (\d+)\)")
+PTRACE_SCOPE_PATH = Path("/proc/sys/kernel/yama/ptrace_scope")
 
-SIZE_MB = 192
-BALLAST = "ballast"
+DISK_SIZE_MB = 192
+BALLAST_FILE = "ballast"
 CHUNK = bytes(1 << 20)
 
-PRELOAD = Path(__file__).with_name("preload.c")
-ROW = struct.Struct("=qq")
-ROWS = 256
+PRELOAD_SOURCE = Path(__file__).with_name("preload.c")
+OFFSET_ROW = struct.Struct("=qq")
+OFFSET_ROWS_MAX = 256
 COMPILE_TIMEOUT_S = 60
 
 
-class FsyncErrors:
+class FsyncErrorInjector:
     """An strace process that fails every fsync of one component until detached."""
 
     def __init__(self, strace: asyncio.subprocess.Process) -> None:
@@ -58,16 +58,16 @@ class FsyncErrors:
         self._drain: asyncio.Task[bytes] | None = None
 
     @classmethod
-    async def under(cls, roots: Sequence[int]) -> "FsyncErrors":
+    async def attach(cls, roots: Sequence[int]) -> "FsyncErrorInjector":
         """Make every fsync fail in the processes `roots` and their descendants. Returns
         once strace has attached to them, and raises BenchError if it cannot.
         """
-        pids = family_of(roots)
-        words = ["strace", "-f", "-e", f"trace={CALLS}", "-e", "signal=none"]
-        words += ["-e", f"inject={CALLS}:error=EIO", "-o", os.devnull]
-        words += [word for one in pids for word in ("-p", str(one))]
+        pids = process_tree_pids(roots)
+        argv = ["strace", "-f", "-e", f"trace={FSYNC_SYSCALLS}", "-e", "signal=none"]
+        argv += ["-e", f"inject={FSYNC_SYSCALLS}:error=EIO", "-o", os.devnull]
+        argv += [word for one in pids for word in ("-p", str(one))]
         strace = await asyncio.create_subprocess_exec(
-            *words,
+            *argv,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.DEVNULL,
             stderr=asyncio.subprocess.PIPE,
@@ -76,18 +76,18 @@ class FsyncErrors:
         disk = cls(strace)
         try:
             async with asyncio.timeout(ATTACH_TIMEOUT_S):
-                await disk._attached(set(pids))
+                await disk._wait_until_attached(set(pids))
         except TimeoutError:
-            await disk.mend()
+            await disk.detach()
             raise BenchError(
                 f"strace did not attach within {ATTACH_TIMEOUT_S:g} s"
             ) from None
         except BaseException:
-            await disk.mend()
+            await disk.detach()
             raise
         return disk
 
-    async def mend(self) -> None:
+    async def detach(self) -> None:
         """Stop injecting fsync errors by detaching strace from the processes."""
         if self._strace.returncode is None:
             with suppress(ProcessLookupError):
@@ -103,46 +103,49 @@ class FsyncErrors:
         if self._drain is not None:
             await self._drain
 
-    async def _attached(self, pids: set[int]) -> None:
+    async def _wait_until_attached(self, pids: set[int]) -> None:
         """Read strace's output until it has reported on attaching to each of `pids`."""
         stderr = self._strace.stderr
         assert stderr is not None, "asked for above"
-        said, last, held = set[int](), b"", 0
-        while not pids <= said:
+        reported_pids, last, attached_count = set[int](), b"", 0
+        while not pids <= reported_pids:
             line = await stderr.readline()
             if not line:
                 break
             last = line
-            if found := ATTACHED.search(line):
-                said.add(int(found[1] or found[2]))
-                held += found[1] is not None
-        if not held:
-            words = last.decode(errors="replace").strip()
-            raise BenchError(f"strace cannot attach: {words}")
+            if match := ATTACHED_PATTERN.search(line):
+                reported_pids.add(int(match[1] or match[2]))
+                attached_count += match[1] is not None
+        if not attached_count:
+            message = last.decode(errors="replace").strip()
+            raise BenchError(f"strace cannot attach: {message}")
         self._drain = asyncio.create_task(stderr.read())
 
 
-def family_of(roots: Sequence[int]) -> list[int]:
+def process_tree_pids(roots: Sequence[int]) -> list[int]:
     """Return the ids of the running processes in `roots` and their descendants. Raises
     BenchError if there are none.
     """
-    found: dict[int, None] = {}
+    pids: dict[int, None] = {}
     for pid in roots:
         with suppress(psutil.NoSuchProcess):
             process = psutil.Process(pid)
-            found |= dict.fromkeys([pid, *(p.pid for p in process.children(True))])
-    if not found:
+            pids |= dict.fromkeys([pid, *(p.pid for p in process.children(True))])
+    if not pids:
         raise BenchError(f"there is no process {list(roots)} any more")
-    return list(found)
+    return list(pids)
 
 
-def no_strace() -> str | None:
+def why_no_strace() -> str | None:
     """Return why fsync errors cannot be injected here, or None if they can."""
     if not sys.platform.startswith("linux") or shutil.which("strace") is None:
         return "there is no `strace` here"
     with suppress(OSError, ValueError):
-        if os.geteuid() != 0 and int(YAMA.read_text()) > 0:
-            return f"strace may not attach to other processes ({YAMA}); root may"
+        if os.geteuid() != 0 and int(PTRACE_SCOPE_PATH.read_text()) > 0:
+            return (
+                f"strace may not attach to other processes ({PTRACE_SCOPE_PATH}); root "
+                "may"
+            )
     return None
 
 
@@ -153,28 +156,30 @@ class SmallDisk:
         self.folder = folder
 
     @classmethod
-    def under(cls, folder: Path) -> "SmallDisk":
+    def mount_at(cls, folder: Path) -> "SmallDisk":
         """Mount a small tmpfs at `folder`, keeping the folder's content. Raises
         BenchError on failure.
         """
-        aside = folder.with_name(folder.name + ".aside")
-        folder.rename(aside)
+        backup = folder.with_name(folder.name + ".aside")
+        folder.rename(backup)
         folder.mkdir(mode=0o700)
-        words = ["mount", "-t", "tmpfs", "-o", f"size={SIZE_MB}m,mode=700", "tmpfs"]
-        made = subprocess.run(
-            [*words, str(folder)], capture_output=True, text=True, check=False
+        argv = ["mount", "-t", "tmpfs", "-o", f"size={DISK_SIZE_MB}m,mode=700", "tmpfs"]
+        completed = subprocess.run(
+            [*argv, str(folder)], capture_output=True, text=True, check=False
         )
-        if made.returncode != 0:
+        if completed.returncode != 0:
             folder.rmdir()
-            aside.rename(folder)
-            raise BenchError(f"a small disk cannot be mounted: {made.stderr.strip()}")
-        shutil.copytree(aside, folder, dirs_exist_ok=True, symlinks=True)
-        shutil.rmtree(aside)
+            backup.rename(folder)
+            raise BenchError(
+                f"a small disk cannot be mounted: {completed.stderr.strip()}"
+            )
+        shutil.copytree(backup, folder, dirs_exist_ok=True, symlinks=True)
+        shutil.rmtree(backup)
         return cls(folder)
 
     def fill(self) -> int:
         """Fill the disk with a ballast file, and return that file's size in bytes."""
-        with (self.folder / BALLAST).open("ab", buffering=0) as ballast:
+        with (self.folder / BALLAST_FILE).open("ab", buffering=0) as ballast:
             # Write until the disk is full, which raises OSError.
             with suppress(OSError):
                 while True:
@@ -183,14 +188,14 @@ class SmallDisk:
 
     def free(self) -> None:
         """Delete the ballast file to free the disk's space."""
-        (self.folder / BALLAST).unlink(missing_ok=True)
+        (self.folder / BALLAST_FILE).unlink(missing_ok=True)
 
-    def remove(self) -> None:
+    def unmount(self) -> None:
         """Unmount the tmpfs, which discards its data."""
         subprocess.run(["umount", "-l", str(self.folder)], check=False)
 
 
-def no_disks() -> str | None:
+def why_no_tmpfs() -> str | None:
     """Return why a tmpfs cannot be mounted on this machine, or None if it can."""
     if os.geteuid() != 0:
         return "a small disk needs root (mount)"
@@ -199,45 +204,45 @@ def no_disks() -> str | None:
     return None
 
 
-def compiled(source: Path, folder: Path) -> Path:
+def compile_preload_library(source: Path, folder: Path) -> Path:
     """Compile a preload library into `folder`, or raise BenchError."""
     library = folder / f"{source.stem}.so"
-    words = ["cc", "-shared", "-fPIC", "-O2", "-o", str(library), str(source), "-ldl"]
-    made = subprocess.run(
-        words, capture_output=True, text=True, timeout=COMPILE_TIMEOUT_S, check=False
+    argv = ["cc", "-shared", "-fPIC", "-O2", "-o", str(library), str(source), "-ldl"]
+    completed = subprocess.run(
+        argv, capture_output=True, text=True, timeout=COMPILE_TIMEOUT_S, check=False
     )
-    if made.returncode != 0:
-        raise BenchError(f"{source.name} does not compile: {made.stderr.strip()}")
+    if completed.returncode != 0:
+        raise BenchError(f"{source.name} does not compile: {completed.stderr.strip()}")
     library.chmod(0o755)
     return library
 
 
-class Clocks:
+class ClockShifter:
     """Shifts the wall clock of chosen processes through a preloaded library. The
     processes must be started with the variables in `environment`.
     """
 
     def __init__(self, folder: Path) -> None:
         """Compile the clock library into a folder that the processes can read."""
-        library = compiled(PRELOAD, folder)
+        library = compile_preload_library(PRELOAD_SOURCE, folder)
         self._table = folder / "clocks"
         self._rows: dict[str, list[bytes]] = {}
-        self.set_right()
+        self.reset()
         self._table.chmod(0o755)
         self.environment = {
             "LD_PRELOAD": str(library),
             "CHANDLERY_CLOCKS": str(self._table),
         }
 
-    def set_wrong(self, pids: Sequence[int], by_s: float, owner: str = "") -> None:
+    def set_offset(self, pids: Sequence[int], by_s: float, owner: str = "") -> None:
         """Set the clocks of `pids` ahead by `by_s` seconds, and reset the other clocks
         that `owner` has set.
         """
-        self._rows[owner] = [ROW.pack(pid, int(by_s * 1e9)) for pid in pids]
+        self._rows[owner] = [OFFSET_ROW.pack(pid, int(by_s * 1e9)) for pid in pids]
         rows = [row for owned in self._rows.values() for row in owned]
-        self._write(b"".join(rows[:ROWS]))
+        self._write(b"".join(rows[:OFFSET_ROWS_MAX]))
 
-    def set_right(self) -> None:
+    def reset(self) -> None:
         """Reset all clocks."""
         self._rows.clear()
         self._write(b"")
@@ -247,12 +252,12 @@ class Clocks:
         # memory-mapped.
         table = os.open(self._table, os.O_WRONLY | os.O_CREAT, 0o644)
         try:
-            os.pwrite(table, rows.ljust(ROWS * ROW.size, b"\0"), 0)
+            os.pwrite(table, rows.ljust(OFFSET_ROWS_MAX * OFFSET_ROW.size, b"\0"), 0)
         finally:
             os.close(table)
 
 
-def no_clocks() -> str | None:
+def why_no_clock_shift() -> str | None:
     """Return why an LD_PRELOAD library cannot be built and used here, or None if it
     can. Clock offsets and emulated geographic sites both need such a library.
     """

@@ -1,11 +1,11 @@
 """Applies each kind of fault, so that it can be undone without ending any other fault.
 
-    fault = Injection("pause", ("db1",), Tool.SUPERVISOR, control, equipment)
+    fault = Injection("pause", ("db1",), InjectionTool.SUPERVISOR, control, equipment)
     async with fault:
         ...
 
-Each kind has one function in EFFECTS. It applies the fault, and pushes the steps that
-undo exactly this effect onto the injection's exit stack.
+Each kind has one function in EFFECT_BY_KIND. It applies the fault, and pushes the steps
+that undo exactly this effect onto the injection's exit stack.
 """
 
 import asyncio
@@ -17,11 +17,11 @@ from functools import partial
 from chandlery.bench.clients.control import ComponentState, Control
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import Cgroups, PacketDirection
-from chandlery.bench.faults.devices import FsyncErrors, family_of
-from chandlery.bench.faults.equipment import Equipment, Relays
-from chandlery.bench.faults.processes import POLL_S, Hold, state_of
+from chandlery.bench.faults.devices import FsyncErrorInjector, process_tree_pids
+from chandlery.bench.faults.equipment import FaultTools, LinkRelays
+from chandlery.bench.faults.processes import POLL_S, Hold, component_state
 from chandlery.bench.results.descriptor import Link
-from chandlery.bench.workload.fault_kinds import MACHINE_LOSS, Tool
+from chandlery.bench.workload.fault_kinds import MACHINE_LOSS, InjectionTool
 from chandlery.common.relay import LinkConditions
 
 DELAY_S = 0.1
@@ -38,9 +38,9 @@ class Injection:
 
     kind: str
     components: tuple[str, ...]
-    tool: Tool
+    tool: InjectionTool
     control: Control
-    equipment: Equipment
+    equipment: FaultTools
     site: str = ""
     links: Sequence[Link] = ()
     cleanup: AsyncExitStack = field(default_factory=AsyncExitStack)
@@ -50,7 +50,7 @@ class Injection:
     async def apply(self) -> None:
         """Inject the fault. Raises BenchError, after undoing any partial effect."""
         try:
-            await EFFECTS[self.kind](self)
+            await EFFECT_BY_KIND[self.kind](self)
         except BaseException:
             await self.undo()
             raise
@@ -72,12 +72,12 @@ class Injection:
 # Process faults
 
 
-def _revive_afterwards(fault: Injection) -> None:
-    revive = fault.equipment.processes.revive
+def _restart_on_cleanup(fault: Injection) -> None:
+    revive = fault.equipment.processes.restart_dead
     fault.cleanup.push_async_callback(revive, fault.control, fault.affected)
 
 
-async def _hold(hold: Hold, fault: Injection) -> None:
+async def _hold_processes(hold: Hold, fault: Injection) -> None:
     if not fault.components:
         raise BenchError(f"the target has no component in {fault.site}")
     processes = fault.equipment.processes
@@ -87,19 +87,19 @@ async def _hold(hold: Hold, fault: Injection) -> None:
         fault.affected.append(name)
 
 
-async def _stop(hold: Hold, fault: Injection) -> None:
-    _revive_afterwards(fault)
-    await _hold(hold, fault)
+async def _stop_processes(hold: Hold, fault: Injection) -> None:
+    _restart_on_cleanup(fault)
+    await _hold_processes(hold, fault)
 
 
 async def _lose_machine(fault: Injection) -> None:
     """Freeze the processes, and kill them only when the fault ends. An earlier kill
     would make the kernel reset their connections, which a dead machine cannot do.
     """
-    _revive_afterwards(fault)
-    if fault.tool is Tool.FREEZE_AND_FILTER:
+    _restart_on_cleanup(fault)
+    if fault.tool is InjectionTool.FREEZE_AND_FILTER:
         await _filter_packets("partition", fault)
-    await _hold(Hold.FREEZE | Hold.KILL, fault)
+    await _hold_processes(Hold.FREEZE | Hold.KILL, fault)
 
 
 async def _crash(fault: Injection) -> None:
@@ -121,9 +121,9 @@ def drop_packets(cgroups: Cgroups, kind: str, component: str) -> None:
             cgroups.lose(component, LOSS_SHARE)
 
 
-def _own_filters(fault: Injection) -> Cgroups:
+def _private_filters(fault: Injection) -> Cgroups:
     assert fault.equipment.cgroups is not None
-    filters = fault.equipment.cgroups.branch()
+    filters = fault.equipment.cgroups.new_view()
     fault.cleanup.callback(filters.close)
     return filters
 
@@ -132,13 +132,13 @@ async def _filter_packets(kind: str, fault: Injection) -> None:
     cluster = fault.equipment.cluster
     for name in fault.components:
         if cluster is None:
-            drop_packets(_own_filters(fault), kind, name)
+            drop_packets(_private_filters(fault), kind, name)
         else:
             fault.cleanup.push_async_callback(cluster.heal, name, id(fault))
             await cluster.drop(kind, name, id(fault))
 
 
-def _relays(fault: Injection) -> tuple[Relays, tuple[str, ...]]:
+def _relays_for(fault: Injection) -> tuple[LinkRelays, tuple[str, ...]]:
     """Return the relays for a fault, and the names of the link ends that it hits."""
     relays, ends = fault.equipment.relays, fault.components
     if fault.site and fault.equipment.places is not None:
@@ -152,46 +152,46 @@ def _relays(fault: Injection) -> tuple[Relays, tuple[str, ...]]:
 
 
 async def _degrade_links(conditions: LinkConditions, fault: Injection) -> None:
-    if fault.tool is Tool.FILTER:
+    if fault.tool is InjectionTool.FILTER:
         await _filter_packets(fault.kind, fault)
         return
-    relays, ends = _relays(fault)
+    relays, ends = _relays_for(fault)
     for end in ends:
-        relays.worsen(end, conditions, fault)
+        relays.degrade_links(end, conditions, fault)
 
 
 async def _drop_outgoing(fault: Injection) -> None:
-    if fault.tool is Tool.FILTER:
+    if fault.tool is InjectionTool.FILTER:
         await _filter_packets(fault.kind, fault)
         return
-    relays, ends = _relays(fault)
+    relays, ends = _relays_for(fault)
     for end in ends:
-        relays.silence(end, fault)
+        relays.drop_outgoing(end, fault)
 
 
 async def _partition(fault: Injection) -> None:
-    if fault.tool is Tool.FILTER:
+    if fault.tool is InjectionTool.FILTER:
         await _filter_packets(fault.kind, fault)
     else:
-        await _split(fault)
+        await _split_network(fault)
 
 
-async def _split(fault: Injection) -> None:
+async def _split_network(fault: Injection) -> None:
     """Cut the links between the components and all others. Clients reach both sides."""
-    if fault.tool is Tool.RELAY:
-        relays, ends = _relays(fault)
+    if fault.tool is InjectionTool.RELAY:
+        relays, ends = _relays_for(fault)
         if not relays.split(set(ends), fault):
             raise BenchError("no link leads from these components to any other")
         return
     ports: dict[str, set[int]] = {}
     for link in fault.links:
         ports.setdefault(link.target, set()).add(int(link.address.rpartition(":")[2]))
-    filters = _own_filters(fault)
+    filters = _private_filters(fault)
     sides = (set(fault.components), ports.keys() - fault.components)
-    for here, there in (sides, sides[::-1]):
-        remote = sorted(port for name in there for port in ports.get(name, ()))
-        for name in sorted(here):
-            filters.cut(name, remote)
+    for near_side, far_side in (sides, sides[::-1]):
+        remote = sorted(port for name in far_side for port in ports.get(name, ()))
+        for name in sorted(near_side):
+            filters.block_ports(name, remote)
 
 
 # Disk and clock faults
@@ -199,11 +199,11 @@ async def _split(fault: Injection) -> None:
 DeviceFault = Callable[[Injection, str, AsyncExitStack], Awaitable[None]]
 
 
-async def _break_device(apply: DeviceFault, fault: Injection) -> None:
+async def _apply_device_fault(apply: DeviceFault, fault: Injection) -> None:
     """Apply a fault that overlapping faults of the same kind must share, because a
     component has only one disk and one clock. The fault may make the component exit.
     """
-    _revive_afterwards(fault)
+    _restart_on_cleanup(fault)
     for name in fault.components:
         shared = fault.equipment.shared[fault.kind, name]
         await shared.acquire(partial(apply, fault, name))
@@ -215,14 +215,16 @@ async def _fill_disk(fault: Injection, name: str, cleanup: AsyncExitStack) -> No
     if (disk := fault.equipment.disks.get(name)) is None:
         raise BenchError(f"'{name}' has no small disk")
     cleanup.callback(disk.free)
-    await _follow(fault, name, cleanup, lambda _: asyncio.to_thread(disk.fill))
+    await _reapply_on_restart(
+        fault, name, cleanup, lambda _: asyncio.to_thread(disk.fill)
+    )
 
 
 async def _fail_fsync(fault: Injection, name: str, cleanup: AsyncExitStack) -> None:
     async def attach(pids: Sequence[int]) -> None:
-        cleanup.push_async_callback((await FsyncErrors.under(pids)).mend)
+        cleanup.push_async_callback((await FsyncErrorInjector.attach(pids)).detach)
 
-    await _follow(fault, name, cleanup, attach)
+    await _reapply_on_restart(fault, name, cleanup, attach)
 
 
 async def _offset_clock(fault: Injection, name: str, cleanup: AsyncExitStack) -> None:
@@ -230,14 +232,18 @@ async def _offset_clock(fault: Injection, name: str, cleanup: AsyncExitStack) ->
     assert clocks is not None
 
     async def shift(pids: Sequence[int]) -> None:
-        clocks.set_wrong(await asyncio.to_thread(family_of, pids), CLOCK_OFFSET_S, name)
+        clocks.set_offset(
+            await asyncio.to_thread(process_tree_pids, pids), CLOCK_OFFSET_S, name
+        )
 
-    cleanup.callback(clocks.set_wrong, (), 0.0, name)
+    cleanup.callback(clocks.set_offset, (), 0.0, name)
     # A program that the component starts later does not inherit the offset.
-    await _follow(fault, name, cleanup, shift, lambda state: (state.pid, state.pids))
+    await _reapply_on_restart(
+        fault, name, cleanup, shift, lambda state: (state.pid, state.pids)
+    )
 
 
-async def _follow(
+async def _reapply_on_restart(
     fault: Injection,
     name: str,
     cleanup: AsyncExitStack,
@@ -251,7 +257,7 @@ async def _follow(
     cleanup.push_async_callback(control.close)
 
     async def apply_now() -> Hashable:
-        state = await state_of(control, name, sampled=True)
+        state = await component_state(control, name, sampled=True)
         if state.pid is not None:
             await apply(state.pids)
         return identity(state)
@@ -261,7 +267,7 @@ async def _follow(
             await asyncio.sleep(POLL_S)
             # A process can exit at any moment. The next poll then tries again.
             with suppress(BenchError):
-                if identity(await state_of(control, name)) != applied:
+                if identity(await component_state(control, name)) != applied:
                     applied = await apply_now()
 
     cleanup.push_async_callback(_cancel, asyncio.create_task(follow(await apply_now())))
@@ -274,17 +280,17 @@ async def _cancel(task: asyncio.Task[None]) -> None:
         task.result()
 
 
-EFFECTS: dict[str, Callable[[Injection], Awaitable[None]]] = {
+EFFECT_BY_KIND: dict[str, Callable[[Injection], Awaitable[None]]] = {
     MACHINE_LOSS: _lose_machine,
-    "kill": partial(_stop, Hold.KILL),
+    "kill": partial(_stop_processes, Hold.KILL),
     "crash": _crash,
-    "pause": partial(_stop, Hold.FREEZE),
+    "pause": partial(_stop_processes, Hold.FREEZE),
     "partition": _partition,
-    "split": _split,
+    "split": _split_network,
     "one-way": _drop_outgoing,
     "loss": partial(_degrade_links, LinkConditions(loss_share=LOSS_SHARE)),
     "delay": partial(_degrade_links, LinkConditions(delay_s=DELAY_S)),
-    "disk-full": partial(_break_device, _fill_disk),
-    "fsync-error": partial(_break_device, _fail_fsync),
-    "clock-offset": partial(_break_device, _offset_clock),
+    "disk-full": partial(_apply_device_fault, _fill_disk),
+    "fsync-error": partial(_apply_device_fault, _fail_fsync),
+    "clock-offset": partial(_apply_device_fault, _offset_clock),
 }

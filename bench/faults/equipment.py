@@ -12,44 +12,44 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Protocol
 
 from chandlery.bench.faults.cgroups import Cgroups
-from chandlery.bench.faults.devices import Clocks, SmallDisk
+from chandlery.bench.faults.devices import ClockShifter, SmallDisk
 from chandlery.bench.faults.processes import ProcessHolds
 from chandlery.bench.results.descriptor import Link
-from chandlery.bench.results.folder import PACKETS, RELAY
+from chandlery.bench.results.folder import PACKET_LINKS, RELAY_LINKS
 from chandlery.common.ports import LOOPBACK
-from chandlery.common.relay import FAIR, Find, LinkConditions, TcpRelay
+from chandlery.common.relay import HEALTHY_LINK, LinkConditions, ServerLookup, TcpRelay
 
 if TYPE_CHECKING:
-    from chandlery.common.wires import Wires
+    from chandlery.common.wires import EmulatedNetwork
 
-CUT = LinkConditions(cut=True)
+PARTITIONED = LinkConditions(cut=True)
 LinkFault = Callable[[str, str], tuple[LinkConditions, LinkConditions] | None]
 """A function that returns a link's conditions in each direction under a fault, or None
 if the fault does not affect the link.
 """
 
 
-class Relays:
+class LinkRelays:
     """The TCP proxies on a target's network links, and the faults that they apply. If
     `wires` is given, links between sites delay real packets instead of the byte stream.
     """
 
-    method = RELAY
+    method = RELAY_LINKS
 
-    def __init__(self, wires: "Wires | None" = None) -> None:
+    def __init__(self, wires: "EmulatedNetwork | None" = None) -> None:
         self._wires = wires
         if wires is not None:
-            self.method = PACKETS
+            self.method = PACKET_LINKS
         self._by_link: dict[tuple[str, str], TcpRelay] = {}
         self._faults: list[tuple[object, LinkFault]] = []
 
-    async def insert(
+    async def add_relay(
         self,
         source: str,
         target: str,
         host: str,
         port: int,
-        find: Find | None = None,
+        find: ServerLookup | None = None,
         *,
         is_far: bool = True,
     ) -> int:
@@ -59,13 +59,15 @@ class Relays:
         `find` is passed to `TcpRelay`. `is_far` marks a link between two geographic
         sites. Only such links may use packet-level emulation.
         """
-        make = self._wires.relay if self._wires is not None and is_far else TcpRelay
-        relay = make(f"{source}>{target}", host, port, find)
+        make_relay = (
+            self._wires.create_relay if self._wires is not None and is_far else TcpRelay
+        )
+        relay = make_relay(f"{source}>{target}", host, port, find)
         await relay.start()
         self._by_link[source, target] = relay
         return relay.port
 
-    def dialled(self, links: Sequence[Link]) -> tuple[Link, ...]:
+    def proxied_links(self, links: Sequence[Link]) -> tuple[Link, ...]:
         """Return the links with each address replaced by that of its TCP proxy."""
         relays = (self._by_link[link.source, link.target] for link in links)
         return tuple(
@@ -73,7 +75,7 @@ class Relays:
             for link, relay in zip(links, relays, strict=True)
         )
 
-    def between(self, one: str, other: str) -> list[TcpRelay]:
+    def relays_between(self, one: str, other: str) -> list[TcpRelay]:
         """Return the TCP proxies between two components, in both directions."""
         pairs = ((one, other), (other, one))
         return [self._by_link[pair] for pair in pairs if pair in self._by_link]
@@ -90,17 +92,28 @@ class Relays:
         fault.
         """
         return self._apply(
-            by, lambda *ends: (CUT, CUT) if len(side.intersection(ends)) == 1 else None
+            by,
+            lambda *ends: (
+                (PARTITIONED, PARTITIONED)
+                if len(side.intersection(ends)) == 1
+                else None
+            ),
         )
 
-    def silence(self, component: str, by: object = None) -> int:
+    def drop_outgoing(self, component: str, by: object = None) -> int:
         """Drop everything that a component sends, but nothing that it receives."""
-        ways = {True: (CUT, FAIR), False: (FAIR, CUT)}
+        conditions = {
+            True: (PARTITIONED, HEALTHY_LINK),
+            False: (HEALTHY_LINK, PARTITIONED),
+        }
         return self._apply(
-            by, lambda *ends: ways[ends[0] == component] if component in ends else None
+            by,
+            lambda *ends: (
+                conditions[ends[0] == component] if component in ends else None
+            ),
         )
 
-    def worsen(
+    def degrade_links(
         self, component: str, conditions: LinkConditions, by: object = None
     ) -> int:
         """Apply delay or packet loss to all links of a component, both ways."""
@@ -108,17 +121,19 @@ class Relays:
             by, lambda *ends: (conditions, conditions) if component in ends else None
         )
 
-    def lengthen(self, way_s: Callable[[str, str], float]) -> None:
+    def set_base_delays(self, way_s: Callable[[str, str], float]) -> None:
         """Set each link's base one-way delay, which is independent of faults."""
         for link, relay in self._by_link.items():
-            relay.forth.way_s = relay.back.way_s = way_s(*link)
+            relay.upstream.one_way_delay_s = relay.downstream.one_way_delay_s = way_s(
+                *link
+            )
 
     def heal(self, by: object = None) -> None:
         """Undo the link faults that carry the tag `by`, or all link faults if `by` is
         None.
         """
         self._faults = [one for one in self._faults if by not in (None, one[0])]
-        self._settle()
+        self._update_conditions()
 
     async def stop(self) -> None:
         """Close all TCP proxies and emulated packet links."""
@@ -129,18 +144,21 @@ class Relays:
 
     def _apply(self, by: object, fault: LinkFault) -> int:
         self._faults.append((by, fault))
-        self._settle()
+        self._update_conditions()
         return sum(fault(*link) is not None for link in self._by_link)
 
-    def _settle(self) -> None:
+    def _update_conditions(self) -> None:
         """Update each link's conditions from all of its active faults."""
         for link, relay in self._by_link.items():
-            found = [both for _, fault in self._faults if (both := fault(*link))]
-            forth, back = zip((FAIR, FAIR), *found, strict=True)
-            relay.forth.weather, relay.back.weather = _combined(forth), _combined(back)
+            active = [both for _, fault in self._faults if (both := fault(*link))]
+            forth, back = zip((HEALTHY_LINK, HEALTHY_LINK), *active, strict=True)
+            relay.upstream.conditions, relay.downstream.conditions = (
+                _combine_conditions(forth),
+                _combine_conditions(back),
+            )
 
 
-def _combined(faults: Sequence[LinkConditions]) -> LinkConditions:
+def _combine_conditions(faults: Sequence[LinkConditions]) -> LinkConditions:
     return LinkConditions(
         any(fault.cut for fault in faults),
         max(fault.delay_s for fault in faults),
@@ -149,12 +167,12 @@ def _combined(faults: Sequence[LinkConditions]) -> LinkConditions:
 
 
 @dataclass(frozen=True, slots=True)
-class Places:
+class Sites:
     """The geographic sites of a target, for faults that hit a whole site. It holds each
     site's components and the TCP proxies between the sites.
     """
 
-    relays: Relays
+    relays: LinkRelays
     components: Mapping[str, Sequence[str]]
     faults: list[tuple[str, str]] = field(default_factory=list)
     """The active site faults, as pairs of fault kind and site name."""
@@ -204,7 +222,7 @@ class SharedEffect:
 
 
 @dataclass(slots=True)
-class Equipment:
+class FaultTools:
     """The fault-injection tools that were set up before the target started.
 
     Network faults need `cgroups` (kernel packet filters) or `relays` (TCP proxies).
@@ -212,11 +230,11 @@ class Equipment:
     if its components run on other hosts.
     """
 
-    relays: Relays | None = None
+    relays: LinkRelays | None = None
     disks: dict[str, SmallDisk] = field(default_factory=dict)
-    clocks: Clocks | None = None
+    clocks: ClockShifter | None = None
     cgroups: Cgroups | None = None
-    places: Places | None = None
+    places: Sites | None = None
     cluster: ClusterFaults | None = None
     processes: ProcessHolds = field(default_factory=ProcessHolds)
     shared: defaultdict[tuple[str, str], SharedEffect] = field(

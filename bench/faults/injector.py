@@ -5,9 +5,9 @@
     await injector.end()
 
 The injector chooses a tool for the fault from the table in `fault_kinds`, and `effects`
-applies it. Faults of injectors that share one `Equipment` may overlap. An unsupported
-fault raises NotRun with the reason. `chandlery bench faults` lists the faults that this
-machine supports.
+applies it. Faults of injectors that share one `FaultTools` may overlap. An unsupported
+fault raises FaultUnavailable with the reason. `chandlery bench faults` lists the faults
+that this machine supports.
 """
 
 import argparse
@@ -19,27 +19,31 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from chandlery.bench.clients.control import Control, ControlError
-from chandlery.bench.errors import BenchError, Exit
-from chandlery.bench.faults.cgroups import no_cgroups, no_fsyncs
-from chandlery.bench.faults.devices import no_clocks, no_disks, no_strace
+from chandlery.bench.errors import BenchError, ExitCode
+from chandlery.bench.faults.cgroups import why_no_cgroups, why_no_fsync_counter
+from chandlery.bench.faults.devices import (
+    why_no_clock_shift,
+    why_no_strace,
+    why_no_tmpfs,
+)
 from chandlery.bench.faults.effects import Injection
-from chandlery.bench.faults.equipment import Equipment as Equipment
-from chandlery.bench.faults.equipment import Places as Places
-from chandlery.bench.faults.equipment import Relays as Relays
+from chandlery.bench.faults.equipment import FaultTools as FaultTools
+from chandlery.bench.faults.equipment import LinkRelays as LinkRelays
+from chandlery.bench.faults.equipment import Sites as Sites
 from chandlery.bench.faults.processes import POLL_S, RUNNING_TIMEOUT_S, RestartFailed
 from chandlery.bench.results.descriptor import Descriptor
 from chandlery.bench.workload.fault_kinds import (
     KIND_BY_NAME,
     VALIDATOR_TOOLS,
+    InjectionTool,
     Scope,
-    Tool,
 )
 
 KINDS = tuple(KIND_BY_NAME)
 """The kinds of faults that `chandlery bench spof` may inject."""
 
 
-class NotRun(BenchError):
+class FaultUnavailable(BenchError):
     """The requested fault cannot be injected on this target or machine."""
 
 
@@ -54,46 +58,48 @@ class FaultInjector:
         self,
         control: Control,
         descriptor: Descriptor,
-        equipment: Equipment,
+        equipment: FaultTools,
         no_links: str = "nothing was put into the links",
     ) -> None:
         self._control = control
         self._descriptor = descriptor
         self._equipment = equipment
-        self._no_links = no_links
+        self._no_links_message = no_links
         self._fault: Injection | None = None
 
     def method(self, kind: str) -> str:
-        """Return the injection method for a kind of fault, or raise NotRun."""
-        return self._tool(kind).value
+        """Return the injection method for a kind of fault, or raise
+        FaultUnavailable.
+        """
+        return self._select_tool(kind).value
 
     async def begin(self, kind: str, component: str | Sequence[str]) -> str:
-        """Inject a fault, and return the name of the injection method. Raises NotRun if
-        the target or this machine does not support the fault.
+        """Inject a fault, and return the name of the injection method. Raises
+        FaultUnavailable if the target or this machine does not support the fault.
 
         `component` names a component or a site. Several components are given as a
         sequence, or joined by "+".
         """
         assert self._fault is None, "one fault at a time"
         names = tuple(component.split("+") if isinstance(component, str) else component)
-        places, site = self._equipment.places, ""
-        if places and isinstance(component, str) and component in places.components:
-            site, names = component, tuple(places.components[component])
-        tool = self._tool(kind, site)
-        links = self._descriptor.links if tool is Tool.FILTER else ()
+        sites, site = self._equipment.places, ""
+        if sites and isinstance(component, str) and component in sites.components:
+            site, names = component, tuple(sites.components[component])
+        tool = self._select_tool(kind, site)
+        links = self._descriptor.links if tool is InjectionTool.FILTER else ()
         fault = Injection(
             kind, names, tool, self._control, self._equipment, site, links
         )
         try:
             await fault.apply()
         except BenchError as error:
-            raise NotRun(str(error)) from None
+            raise FaultUnavailable(str(error)) from None
         self._fault = fault
-        if places is None or not site:
+        if sites is None or not site:
             return tool.value
-        places.faults.append((kind, site))
-        fault.cleanup.callback(places.faults.remove, (kind, site))
-        return places.relays.method if tool is Tool.RELAY else tool.value
+        sites.faults.append((kind, site))
+        fault.cleanup.callback(sites.faults.remove, (kind, site))
+        return sites.relays.method if tool is InjectionTool.RELAY else tool.value
 
     async def end(self) -> None:
         """Undo the fault and wait until the components are running."""
@@ -136,47 +142,61 @@ class FaultInjector:
             if names is None or state.name in names
         )
 
-    def _tool(self, name: str, site: str = "") -> Tool:
-        """Return the first available tool for a kind of fault, or raise NotRun."""
+    def _select_tool(self, name: str, site: str = "") -> InjectionTool:
+        """Return the first available tool for a kind of fault, or raise
+        FaultUnavailable.
+        """
         if (kind := KIND_BY_NAME.get(name)) is None:
-            raise NotRun(f"there is no fault '{name}'; there are {', '.join(KINDS)}")
+            raise FaultUnavailable(
+                f"there is no fault '{name}'; there are {', '.join(KINDS)}"
+            )
         if self._equipment.cluster and not kind.works_on_cluster:
-            raise NotRun(f"'{name}' cannot be injected on a cluster")
-        if site and Tool.RELAY in kind.tools:
-            return Tool.RELAY
-        if site and Scope.SITE not in kind.scopes and Tool.SUPERVISOR not in kind.tools:
-            raise NotRun(f"'{name}' is for one component, not for a whole site")
+            raise FaultUnavailable(f"'{name}' cannot be injected on a cluster")
+        if site and InjectionTool.RELAY in kind.tools:
+            return InjectionTool.RELAY
+        if (
+            site
+            and Scope.SITE not in kind.scopes
+            and InjectionTool.SUPERVISOR not in kind.tools
+        ):
+            raise FaultUnavailable(
+                f"'{name}' is for one component, not for a whole site"
+            )
         reasons = []
         for tool in kind.tools:
             if (reason := self._why_unavailable(tool)) is None:
                 return tool
             reasons.append(reason)
-        raise NotRun(reasons[-1])
+        raise FaultUnavailable(reasons[-1])
 
-    def _why_unavailable(self, tool: Tool) -> str | None:
-        has = self._equipment
+    def _why_unavailable(self, tool: InjectionTool) -> str | None:
+        equipment = self._equipment
         match tool:
-            case Tool.FREEZE_AND_FILTER if has.relays or has.places:
-                return "a relay would close the connections that it cannot forward"
-            case Tool.FREEZE_AND_FILTER if has.cluster and not has.cluster.can_filter:
-                return "a host cannot filter packets"
-            case Tool.FILTER | Tool.FREEZE_AND_FILTER if not (
-                has.cgroups or has.cluster
+            case InjectionTool.FREEZE_AND_FILTER if (
+                equipment.relays or equipment.places
             ):
-                return self._no_links
-            case Tool.RELAY if has.relays is None:
+                return "a relay would close the connections that it cannot forward"
+            case InjectionTool.FREEZE_AND_FILTER if (
+                equipment.cluster and not equipment.cluster.can_filter
+            ):
+                return "a host cannot filter packets"
+            case InjectionTool.FILTER | InjectionTool.FREEZE_AND_FILTER if not (
+                equipment.cgroups or equipment.cluster
+            ):
+                return self._no_links_message
+            case InjectionTool.RELAY if equipment.relays is None:
                 no_relay = "delay takes a relay, and none was put into this target"
-                return no_relay if has.cgroups else self._no_links
-            case Tool.DISK if not has.disks:
+                return no_relay if equipment.cgroups else self._no_links_message
+            case InjectionTool.DISK if not equipment.disks:
                 return "only validators can be put on small disks, and only by root"
-            case Tool.STRACE:
-                return no_strace()
-            case Tool.CLOCK if has.clocks is None:
-                return no_clocks() or "its processes have no clocks to be set"
+            case InjectionTool.STRACE:
+                return why_no_strace()
+            case InjectionTool.CLOCK if equipment.clocks is None:
+                return why_no_clock_shift() or "its processes have no clocks to be set"
         return None
 
 
-SIMULATED = "only in `chandlery simulate`: "
+SIMULATOR_ONLY_PREFIX = "only in `chandlery simulate`: "
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,13 +221,13 @@ def capabilities() -> list[Capability]:
     """Return each kind of fault and machine-dependent measurement, with whether this
     machine supports it.
     """
-    kernel = no_cgroups()
+    kernel = why_no_cgroups()
     missing = {
-        Tool.FILTER: kernel,
-        Tool.FREEZE_AND_FILTER: kernel,
-        Tool.DISK: no_disks(),
-        Tool.STRACE: no_strace(),
-        Tool.CLOCK: no_clocks(),
+        InjectionTool.FILTER: kernel,
+        InjectionTool.FREEZE_AND_FILTER: kernel,
+        InjectionTool.DISK: why_no_tmpfs(),
+        InjectionTool.STRACE: why_no_strace(),
+        InjectionTool.CLOCK: why_no_clock_shift(),
     }
     faults = [
         Capability(
@@ -221,20 +241,24 @@ def capabilities() -> list[Capability]:
     ]
     return [
         *faults,
-        Capability("restart", "any component", Tool.SUPERVISOR.value),
+        Capability("restart", "any component", InjectionTool.SUPERVISOR.value),
         Capability("delay", "central components", "", "their links have no relay"),
-        Capability("lies", "a validator", "", SIMULATED + "Byzantine validators"),
+        Capability(
+            "lies", "a validator", "", SIMULATOR_ONLY_PREFIX + "Byzantine validators"
+        ),
         Capability("count of bytes", "any component", "kernel: cgroup", kernel),
-        Capability("count of fsyncs", "any component", "kernel: perf", no_fsyncs()),
+        Capability(
+            "count of fsyncs", "any component", "kernel: perf", why_no_fsync_counter()
+        ),
     ]
 
 
-def lines() -> list[str]:
+def format_capabilities() -> list[str]:
     """Format the faults that this machine can inject as a table for the terminal."""
     rows = [["fault", "on", "here", "by, or why not"]]
     for item in capabilities():
-        here = "no" if item.why_not is not None else "yes"
-        rows.append([item.name, item.on, here, item.why_not or item.means])
+        available = "no" if item.why_not is not None else "yes"
+        rows.append([item.name, item.on, available, item.why_not or item.means])
     widths = [max(len(row[at]) for row in rows) for at in range(3)]
     return [
         "  ".join([*(w.ljust(n) for w, n in zip(row, widths, strict=False)), row[3]])
@@ -247,5 +271,5 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print(json.dumps([item.as_json() for item in capabilities()], indent=1))
     else:
-        print("\n".join(lines()))
-    return Exit.OK
+        print("\n".join(format_capabilities()))
+    return ExitCode.OK

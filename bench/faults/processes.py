@@ -62,19 +62,19 @@ class ProcessHolds:
                 self._kill_pending.add(name)
 
     async def release(self, control: Control, name: str, hold: Hold) -> None:
-        """End one hold. A killed component stays dead until `revive`."""
+        """End one hold. A killed component stays dead until `restart_dead`."""
         async with self._locks[name]:
             self._holds[name].remove(hold)
             if any(Hold.FREEZE in other for other in self._holds[name]):
                 return
-            if (await state_of(control, name)).state == "paused":
+            if (await component_state(control, name)).state == "paused":
                 if name in self._kill_pending:
                     await control.kill(name, NO_RESTART)
                 else:
                     await control.resume(name)
             self._kill_pending.discard(name)
 
-    async def revive(self, control: Control, names: Iterable[str]) -> None:
+    async def restart_dead(self, control: Control, names: Iterable[str]) -> None:
         """Restart those of the components that are dead and that no fault holds.
         Raises RestartFailed after trying all of them.
         """
@@ -82,7 +82,7 @@ class ProcessHolds:
         for name in names:
             async with self._locks[name]:
                 try:
-                    is_dead = (await state_of(control, name)).state == "dead"
+                    is_dead = (await component_state(control, name)).state == "dead"
                     if is_dead and not self.is_held(name):
                         await control.restart(name)
                 except ControlError as error:
@@ -106,16 +106,16 @@ class ProcessHolds:
         """
         transient = ("starting", "dead") if name in self._crashed else ("starting",)
         self._crashed.discard(name)
-        state = (await state_of(control, name)).state
+        state = (await component_state(control, name)).state
         with suppress(TimeoutError):
             async with asyncio.timeout(RUNNING_TIMEOUT_S):
                 while state in transient:
                     await asyncio.sleep(POLL_S)
-                    state = (await state_of(control, name)).state
+                    state = (await component_state(control, name)).state
         return state
 
 
-async def state_of(
+async def component_state(
     control: Control, name: str, sampled: bool = False
 ) -> ComponentState:
     """Return the state of one component, or raise BenchError."""

@@ -16,27 +16,27 @@ from random import Random
 from typing import Any
 
 from chandlery.bench.clients.interface import (
-    SERVED,
+    EMPTY_SUCCESS,
     WHOLE_LOAD,
-    Answer,
+    AttemptResult,
     Operation,
-    Progress,
+    ProgressCallback,
     RequestError,
-    Setup,
+    SetupResult,
     Shard,
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.definition import (
     Function,
     Workload,
-    defines,
     operations_of,
+    overrides_hook,
 )
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
-from chandlery.bench.harness.state import restore_state, saved_state
+from chandlery.bench.harness.state import pickle_state, restore_state
 from chandlery.bench.results.samples import Audit, Outcome
 from chandlery.bench.workload.profile import WRITE
-from chandlery.bench.workload.schedule import Session, Step, customer_of
+from chandlery.bench.workload.schedule import Session, Step, global_customer_number
 
 KEY_DIGITS = 64
 PREFIX_DIGITS = 16
@@ -44,7 +44,7 @@ PREFIX_DIGITS = 16
 from the seed, and alone would repeat on a target that outlives a trial.
 """
 SETUP_TIMEOUT_S = 120.0
-SETUP_USERS_AT_ONCE = 50
+SETUP_CONCURRENCY = 50
 READ_BACK_ATTEMPTS = 10
 READ_BACK_PAUSE_S = 0.5
 ERROR_TEXT_MAX = 240
@@ -70,13 +70,15 @@ class User:
     def number(self) -> int:
         """The user's index in the workload's `users`."""
         shard: Shard = self._adapter.shard
-        return customer_of(self.operation.session.customer, shard.index, shard.count)
+        return global_customer_number(
+            self.operation.session.customer, shard.index, shard.count
+        )
 
     @property
     def id(self) -> str:
         """A name that is unique to this user and to this setup."""
-        found: str = self._adapter.user_ids[self.number]
-        return found
+        user_id: str = self._adapter.user_ids[self.number]
+        return user_id
 
     @property
     def key(self) -> str:
@@ -113,7 +115,7 @@ class WorkloadAdapter(ABC):
         self.keys: list[str] = []
         """The keys that the next read-back is about, as `0x` hex."""
         self._key_prefix = ""
-        self._unscheduled = 0
+        self._unscheduled_count = 0
         self._accounts: dict[str, int] = {}
 
     @abstractmethod
@@ -129,17 +131,17 @@ class WorkloadAdapter(ABC):
         """Return the argument of the workload's `setup` and `read_back`."""
 
     @abstractmethod
-    async def create_users(self, count: int, progress: Progress) -> list[str]:
+    async def create_users(self, count: int, progress: ProgressCallback) -> list[str]:
         """Return the ids of `count` new users."""
 
-    async def settle(self) -> None:  # noqa: B027
+    async def wait_for_replication(self) -> None:  # noqa: B027
         """Wait until all of the target's servers have the writes so far."""
 
     # Before the load
 
     async def setup(
-        self, users: int, progress: Progress, earlier: Setup | None = None
-    ) -> Setup:
+        self, users: int, progress: ProgressCallback, earlier: SetupResult | None = None
+    ) -> SetupResult:
         """Run the workload's setup, and then each operation and the read-back once.
         Raises WorkloadError if any of them fails.
         """
@@ -150,29 +152,29 @@ class WorkloadAdapter(ABC):
         self.user_ids = await self.create_users(users, progress)
         workload.users = list(self.user_ids)
         progress("running the workload's setup")
-        with self.code.located(workload.setup):
+        with self.code.locating_errors(workload.setup):
             await workload.setup(self.target())
-        if defines(type(workload), "setup_user"):
+        if overrides_hook(type(workload), "setup_user"):
             await self._setup_users(progress)
-            await self.settle()
+            await self.wait_for_replication()
         await self._check_operations(progress)
         self._key_prefix = secrets.token_hex(PREFIX_DIGITS // 2)
-        with self.code.located(workload.setup):
-            return Setup(state=saved_state(workload, self.shared_state()))
+        with self.code.locating_errors(workload.setup):
+            return SetupResult(state=pickle_state(workload, self.shared_state()))
 
-    async def _setup_users(self, progress: Progress) -> None:
+    async def _setup_users(self, progress: ProgressCallback) -> None:
         function, count = type(self.workload).setup_user, len(self.user_ids)
         # The first user goes alone, so that a mistake is made only once.
         await self.run_once(function, 0, is_write=True)
-        for first in range(1, count, SETUP_USERS_AT_ONCE):
+        for first in range(1, count, SETUP_CONCURRENCY):
             progress(f"setting up user {first} of {count}")
-            numbers = range(first, min(first + SETUP_USERS_AT_ONCE, count))
+            numbers = range(first, min(first + SETUP_CONCURRENCY, count))
             calls = [self.run_once(function, n, is_write=True) for n in numbers]
             for result in await asyncio.gather(*calls, return_exceptions=True):
                 if isinstance(result, BaseException):
                     raise result
 
-    async def _check_operations(self, progress: Progress) -> None:
+    async def _check_operations(self, progress: ProgressCallback) -> None:
         written: dict[str, str] = {}
         for name, definition in self.operations.items():
             progress(f"trying the operation {name}")
@@ -181,13 +183,13 @@ class WorkloadAdapter(ABC):
                 user = await self.run_once(function, 0, definition.kind == WRITE, name)
             if not user.requests:
                 raise WorkloadError(
-                    f"{self.code.place_of(function)}: {name} sent no request through "
-                    "`user`; is an `await` missing?"
+                    f"{self.code.location_of(function)}: {name} sent no request "
+                    "through `user`; is an `await` missing?"
                 )
-            await self.settle()
+            await self.wait_for_replication()
             if definition.is_audited:
                 written[user.operation.key] = name
-        if defines(type(self.workload), "read_back"):
+        if overrides_hook(type(self.workload), "read_back"):
             progress("trying the read-back")
             await self._check_read_back(written)
 
@@ -195,14 +197,14 @@ class WorkloadAdapter(ABC):
         self, function: Function, number: int, is_write: bool, name: str = ""
     ) -> User:
         """Call one of the workload's methods outside the load, without retries."""
-        self._unscheduled += 1
+        self._unscheduled_count += 1
         seed = hashlib.sha256(f"setup/{number}/{name}".encode()).hexdigest()
         step = Step(name, 0.0, 0, 1, seed)
-        session = Session(-self._unscheduled, 0.0, number, "setup", (step,))
+        session = Session(-self._unscheduled_count, 0.0, number, "setup", (step,))
         key = secrets.token_hex(KEY_DIGITS // 2)
         operation = Operation(session, 0, step, None, attempt=1, key=key)
         user = self.user_type(self, operation, is_write)
-        with self.code.located(function):
+        with self.code.locating_errors(function):
             async with asyncio.timeout(SETUP_TIMEOUT_S):
                 await function(self.workload, user)
         return user
@@ -213,16 +215,16 @@ class WorkloadAdapter(ABC):
         """
         self.keys = ["0x" + key for key in written]
         for _ in range(READ_BACK_ATTEMPTS):
-            found = await self._read_keys()
-            if not (missing := written.keys() - found):
+            stored_keys = await self._read_keys()
+            if not (missing := written.keys() - stored_keys):
                 return
             await asyncio.sleep(READ_BACK_PAUSE_S)
         key = min(missing)
-        example = f", such as {found[-1][:KEY_DIGITS]!r}" if found else ""
+        example = f", such as {stored_keys[-1][:KEY_DIGITS]!r}" if stored_keys else ""
         raise WorkloadError(
-            f"{self.code.place_of(self.workload.read_back)}: read_back did not return "
-            f"the key 0x{key} of an acknowledged {written[key]}; it returned "
-            f"{len(found)} key(s){example}. Either the target lost the write, or "
+            f"{self.code.location_of(self.workload.read_back)}: read_back did not "
+            f"return the key 0x{key} of an acknowledged {written[key]}; it returned "
+            f"{len(stored_keys)} key(s){example}. Either the target lost the write, or "
             f"{written[key]} does not store `user.key`; such a write needs "
             "@write(audit=False)"
         )
@@ -232,24 +234,26 @@ class WorkloadAdapter(ABC):
         names = "user_ids", "user_states", "_key_prefix"
         return {name: getattr(self, name) for name in names}
 
-    async def join(self, setup: Setup, shard: Shard) -> None:
+    async def join(self, setup: SetupResult, shard: Shard) -> None:
         """Take over the result of another adapter's `setup`."""
         self.shard = shard
-        with self.code.located(self.workload.setup):
+        with self.code.locating_errors(self.workload.setup):
             vars(self).update(restore_state(self.workload, setup.state))
 
-    async def announce(self, plan: Sequence[Session], progress: Progress) -> None:
+    async def announce(
+        self, plan: Sequence[Session], progress: ProgressCallback
+    ) -> None:
         """Note the keys of the planned writes, which the audit is about."""
         if self._key_prefix:
             self.keys = [
-                "0x" + self._key_of(step)
+                "0x" + self._idempotency_key(step)
                 for session in plan
                 for step in session.steps
                 if self.operations[step.operation].is_audited
             ]
 
     async def provision(
-        self, plan: Sequence[Session], customers: int, progress: Progress
+        self, plan: Sequence[Session], customers: int, progress: ProgressCallback
     ) -> dict[str, float]:
         """Return the number of users; `setup` has already created them."""
         return {"accounts": float(customers)}
@@ -264,13 +268,13 @@ class WorkloadAdapter(ABC):
 
     # The load
 
-    def _key_of(self, step: Step) -> str:
+    def _idempotency_key(self, step: Step) -> str:
         return self._key_prefix + step.reference[len(self._key_prefix) :]
 
-    async def perform(self, operation: Operation) -> Answer:
+    async def perform(self, operation: Operation) -> AttemptResult:
         """Make one attempt at an operation."""
         definition = self.operations[operation.step.operation]
-        operation.key = self._key_of(operation.step)
+        operation.key = self._idempotency_key(operation.step)
         user = self.user_type(self, operation, definition.kind == WRITE)
         try:
             result = await definition.function(self.workload, user)
@@ -280,13 +284,13 @@ class WorkloadAdapter(ABC):
             if not self.code.files:
                 raise
             text = self.code.describe(error, definition.function)
-            answer = Answer(Outcome.FAILED, error=text[:ERROR_TEXT_MAX])
+            answer = AttemptResult(Outcome.FAILED, error=text[:ERROR_TEXT_MAX])
         else:
-            if isinstance(result, Answer):
+            if isinstance(result, AttemptResult):
                 return result
             if user.final_ns is None:
-                return SERVED
-            return Answer(Outcome.OK, final_ns=user.final_ns)
+                return EMPTY_SUCCESS
+            return AttemptResult(Outcome.OK, final_ns=user.final_ns)
         if user.writes:  # An earlier request of this attempt had an effect.
             return replace(answer, outcome=Outcome.UNKNOWN)
         return answer
@@ -295,7 +299,7 @@ class WorkloadAdapter(ABC):
 
     async def audit(self) -> Audit:
         """Read back the keys of this trial's writes."""
-        return Audit.of_keys(await self.stored_keys())
+        return Audit.from_keys(await self.stored_keys())
 
     async def stored_keys(self) -> list[str]:
         """Return the read-back's keys, without those that this trial did not plan."""
@@ -307,15 +311,15 @@ class WorkloadAdapter(ABC):
             raise BenchError(str(error)) from None
 
     async def _read_keys(self) -> list[str]:
-        with self.code.located(self.workload.read_back):
-            return _normalized(await self.workload.read_back(self.target()))
+        with self.code.locating_errors(self.workload.read_back):
+            return _normalize_keys(await self.workload.read_back(self.target()))
 
     def observations(self) -> list[dict[str, Any]]:
         """Return extra data collected during the load."""
         return []
 
 
-def _normalized(keys: object) -> list[str]:
+def _normalize_keys(keys: object) -> list[str]:
     """Return a read-back's keys as lower-case hex without `0x`."""
     if isinstance(keys, set | frozenset | Mapping | str | bytes) or not isinstance(
         keys, Iterable
@@ -324,10 +328,10 @@ def _normalized(keys: object) -> list[str]:
             "return a list of keys, in which a write that was applied twice appears "
             f"twice; this is a {type(keys).__name__}"
         )
-    return [_hex_of(key) for key in keys]
+    return [_key_to_hex(key) for key in keys]
 
 
-def _hex_of(key: object) -> str:
+def _key_to_hex(key: object) -> str:
     if isinstance(key, str):
         return key.lower().removeprefix("0x")
     if isinstance(key, bytes | bytearray | memoryview):

@@ -14,23 +14,33 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.clients.chain import ChainClient, View
+from chandlery.bench.clients.chain import ChainClient, ViewCall
 from chandlery.bench.clients.interface import (
-    Answer,
-    Progress,
+    AttemptResult,
+    ProgressCallback,
     RequestError,
-    Setup,
+    SetupResult,
 )
-from chandlery.bench.clients.nodes import RpcRefusal, all_reach, newest_height
-from chandlery.bench.clients.state import agreeing, read_block_hashes, read_logs
+from chandlery.bench.clients.nodes import RpcRefusal, newest_height, wait_for_all_nodes
+from chandlery.bench.clients.state import (
+    largest_agreeing_group,
+    read_block_hashes,
+    read_logs,
+)
 from chandlery.bench.clients.transactions import (
-    PURSE_WEI,
+    USER_BALANCE_WEI,
     estimate_gas,
     nonces_of,
     read_fees,
     send_transactions,
 )
-from chandlery.bench.clients.wallets import Account, Call, Fees, MakeCall, Wallets
+from chandlery.bench.clients.wallets import (
+    Account,
+    CallFactory,
+    Fees,
+    TransactionCall,
+    Wallets,
+)
 from chandlery.bench.clients.watcher import FinalTransaction
 from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.adapter import NO_CODE, User, WorkloadAdapter
@@ -87,7 +97,7 @@ class Chain:
         self._adapter = adapter
         self._client = adapter.client
         self._owner = owner
-        self._turn = asyncio.Lock()
+        self._send_lock = asyncio.Lock()
         self.owner = owner.address
 
     @property
@@ -97,8 +107,8 @@ class Chain:
 
     async def deploy(self, name: str, *arguments: Any, value: int = 0) -> Contract:
         """Deploy a contract by its name or path, as the pytest plugin names it."""
-        artifact = await asyncio.to_thread(find_artifact, name, self._folder)
-        call = Call(b"", value, artifact.deployment(*arguments), 0)
+        artifact = await asyncio.to_thread(find_artifact, name, self._workload_folder)
+        call = TransactionCall(b"", value, artifact.deployment(*arguments), 0)
         nonce, _ = await self._send(call, f"deploying {artifact.name}", artifact.abi)
         creation = [rlp.encode(self._owner.address_bytes), rlp.encode_int(nonce)]
         address = keccak256(rlp.encode_list(creation))[-20:]
@@ -108,56 +118,59 @@ class Chain:
         """Return a contract that is already deployed. `abi` is a list, a JSON file or a
         contract's name.
         """
-        return Contract(address, read_abi(abi, self._folder))
+        return Contract(address, read_abi(abi, self._workload_folder))
 
     async def transact(
         self, call: ContractCall, *, value: int = 0, gas: int | None = None
     ) -> Receipt:
         """Send a transaction from `owner`, and wait until it is final."""
         _check_is_call(call)
-        plain = Call(call.to, value, call.data, gas or 0)
-        _, final = await self._send(plain, call.name, call.abi)
+        transaction = TransactionCall(call.to, value, call.data, gas or 0)
+        _, final = await self._send(transaction, call.name, call.abi)
         return Receipt(final.block, final.logs)
 
     async def call(self, call: ContractCall) -> Any:
         """Return the result of a read-only contract function."""
-        method, params = _view(self.owner, call)
+        method, params = _view_request(self.owner, call)
         try:
-            result = await self._adapter.trusted.anywhere(method, *params)
+            result = await self._adapter.trusted_nodes.call_any_node(method, *params)
         except RpcRefusal as refusal:
-            raise _error_of(refusal, call.name, call.abi) from None
-        return _decoded(call, result)
+            raise _refusal_error(refusal, call.name, call.abi) from None
+        return _decode_result(call, result)
 
     async def events(self, contract: Contract, name: str) -> list[dict[str, Any]]:
         """Return the fields of each event `name` that the contract has emitted since
         the setup began, oldest first.
         """
-        wanted = {"address": contract.address, "topics": [event_topic(contract, name)]}
-        nodes = self._adapter.trusted
-        height = int(await nodes.anywhere("eth_blockNumber"), 16)
-        logs = await read_logs(nodes, wanted, self._adapter.first_block, height)
+        log_filter = {
+            "address": contract.address,
+            "topics": [event_topic(contract, name)],
+        }
+        nodes = self._adapter.trusted_nodes
+        height = int(await nodes.call_any_node("eth_blockNumber"), 16)
+        logs = await read_logs(nodes, log_filter, self._adapter.first_block, height)
         return [decode_event(contract, name, log) for log in logs]
 
     @property
-    def _folder(self) -> Path:
+    def _workload_folder(self) -> Path:
         return self._adapter.code.files[0].parent
 
     async def _send(
-        self, call: Call, name: str, abi: Sequence[Any]
+        self, call: TransactionCall, name: str, abi: Sequence[Any]
     ) -> tuple[int, FinalTransaction]:
         """Send one of the owner's transactions. Return its nonce and its receipt."""
-        nodes, watcher = self._client.every, self._client.watcher
-        async with self._turn:
+        nodes, watcher = self._client.all_nodes, self._client.watcher
+        async with self._send_lock:
             if not call.gas:
                 try:
                     used = await estimate_gas(nodes, self._owner, call)
                 except RpcRefusal as refusal:
-                    raise _error_of(refusal, name, abi) from None
+                    raise _refusal_error(refusal, name, abi) from None
                 # Nothing runs between the estimate and this transaction.
                 call = replace(call, gas=used + used // 10)
             [nonce] = await nonces_of(nodes, [self._owner])
             signed = self._owner.sign(self._adapter.fees, nonce, call)
-            final = watcher.expect(signed.digest)
+            final = watcher.expect_receipt(signed.digest)
             await send_transactions(nodes, watcher, [signed], name, lambda text: None)
             return nonce, await final
 
@@ -181,9 +194,9 @@ class ChainUser(User):
         RequestError if it is refused or reverts. A retry sends the same signed bytes.
         """
         _check_is_call(call)
-        plain = await self._adapter.priced(self, call, value, gas)
+        transaction = await self._adapter.with_gas_limit(self, call, value, gas)
         try:
-            final = await self.send(lambda session, slot: plain)
+            final = await self.send(lambda session, slot: transaction)
         except RequestError as error:
             raise RequestError(error.answer, f"{call.name}: {error}") from None
         return Receipt(final.block, final.logs)
@@ -192,14 +205,14 @@ class ChainUser(User):
         """Return the result of a read-only contract function, from a node that has this
         user's writes. Raises RequestError if the function reverts.
         """
-        view = _view(self.id, call)
+        view = _view_request(self.id, call)
         self.requests, self.final_ns = self.requests + 1, None
         [result] = await self._adapter.client.read(self.operation, [view])
         if isinstance(result, RpcRefusal):
-            raise _error_of(result, call.name, call.abi)
-        return _decoded(call, result)
+            raise _refusal_error(result, call.name, call.abi)
+        return _decode_result(call, result)
 
-    async def send(self, make_call: MakeCall) -> FinalTransaction:
+    async def send(self, make_call: CallFactory) -> FinalTransaction:
         """Send a transaction that may have been signed before the load."""
         if not self._is_write:
             raise BenchError("a @read cannot send a transaction; mark it with @write")
@@ -209,12 +222,14 @@ class ChainUser(User):
         final = await self._adapter.client.transact(self.operation, slot, make_call)
         self.final_ns = final.final_ns
         if not final.succeeded:
-            reverted = Answer(Outcome.FAILED, error="reverted", final_ns=final.final_ns)
+            reverted = AttemptResult(
+                Outcome.FAILED, error="reverted", final_ns=final.final_ns
+            )
             raise RequestError(reverted)
         self.writes += 1
         return final
 
-    async def batch(self, calls: Sequence[View], is_own: bool = True) -> list[Any]:
+    async def batch(self, calls: Sequence[ViewCall], is_own: bool = True) -> list[Any]:
         """Send JSON-RPC reads in one request, and return their raw results. Without
         `is_own`, the node need not have this user's writes yet.
         """
@@ -223,7 +238,9 @@ class ChainUser(User):
         for result in results:
             if isinstance(result, RpcRefusal):
                 error = str(result)[:ERROR_TEXT_MAX]
-                raise RequestError(Answer(Outcome.FAILED, retryable=True, error=error))
+                raise RequestError(
+                    AttemptResult(Outcome.FAILED, retryable=True, error=error)
+                )
         return results
 
 
@@ -234,7 +251,7 @@ def _check_is_call(call: object) -> None:
         )
 
 
-def _view(sender: str, call: ContractCall) -> View:
+def _view_request(sender: str, call: ContractCall) -> ViewCall:
     _check_is_call(call)
     request = {
         "from": sender,
@@ -244,18 +261,18 @@ def _view(sender: str, call: ContractCall) -> View:
     return "eth_call", (request, "latest")
 
 
-def _decoded(call: ContractCall, result: Any) -> Any:
+def _decode_result(call: ContractCall, result: Any) -> Any:
     return call.decode(bytes.fromhex(str(result).removeprefix("0x")))
 
 
-def _error_of(refusal: RpcRefusal, name: str, abi: Sequence[Any]) -> RequestError:
+def _refusal_error(refusal: RpcRefusal, name: str, abi: Sequence[Any]) -> RequestError:
     """Return the error for a refused call or estimate. Only a revert is permanent."""
     data = refusal.data.get("data") if isinstance(refusal.data, dict) else refusal.data
     text, is_revert = str(refusal), "revert" in str(refusal).lower()
     if is_revert and isinstance(data, str) and data.startswith("0x"):
         reason = revert_reason(bytes.fromhex(data[2:]), abi)
         text = f"reverted: {reason}" if reason else "reverted"
-    answer = Answer(Outcome.FAILED, not is_revert, error=text[:ERROR_TEXT_MAX])
+    answer = AttemptResult(Outcome.FAILED, not is_revert, error=text[:ERROR_TEXT_MAX])
     return RequestError(answer, f"{name}: {text}")
 
 
@@ -292,15 +309,15 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         self.seed = seed
         self.fees = Fees(0, 0, None)
         self.first_block = 0
-        self.trusted = client.every
+        self.trusted_nodes = client.all_nodes
         """The nodes that the setup and the read-back ask."""
         self._owner = owner
-        self._least_wei = PURSE_WEI if seed is None else 0
+        self._balance_min_wei = USER_BALANCE_WEI if seed is None else 0
         self._gas_limits: dict[bytes, int] = {}
-        self._needs: Counter[tuple[str, int]] = Counter()
+        self._setup_needs_wei: Counter[tuple[str, int]] = Counter()
         """The wei that each operation of each user has needed during the setup."""
-        self._funding = asyncio.Lock()
-        self._progress: Progress = lambda text: None
+        self._funding_lock = asyncio.Lock()
+        self._progress: ProgressCallback = lambda text: None
 
     async def open(self) -> None:
         """Connect to the nodes and start watching for new blocks."""
@@ -318,27 +335,29 @@ class ChainWorkloadAdapter(WorkloadAdapter):
     # Before the load
 
     async def setup(
-        self, users: int, progress: Progress, earlier: Setup | None = None
-    ) -> Setup:
+        self, users: int, progress: ProgressCallback, earlier: SetupResult | None = None
+    ) -> SetupResult:
         """Run the setup. It is never reused, because users' funds do not outlive a
         trial.
         """
         self._progress = progress
         return await super().setup(users, progress)
 
-    async def create_users(self, count: int, progress: Progress) -> list[str]:
+    async def create_users(self, count: int, progress: ProgressCallback) -> list[str]:
         """Derive the users' accounts, and return their addresses."""
         self.seed = self.seed or secrets.token_hex(32)
-        self.first_block = await self.settled_height() + 1
-        self.fees = await read_fees(self.client.every)
+        self.first_block = await self.wait_for_common_height() + 1
+        self.fees = await read_fees(self.client.all_nodes)
         wallets = await self.open_wallets(self.seed, count)
-        await self._provide(dict.fromkeys(wallets.accounts, self._least_wei))
+        await self._fund_accounts(
+            dict.fromkeys(wallets.accounts, self._balance_min_wei)
+        )
         return [account.address for account in wallets.accounts]
 
-    async def settled_height(self) -> int:
+    async def wait_for_common_height(self) -> int:
         """Wait until every node has the newest block, and return its height."""
-        height = await newest_height(self.client.every)
-        await all_reach(self.client.every, height)
+        height = await newest_height(self.client.all_nodes)
+        await wait_for_all_nodes(self.client.all_nodes, height)
         return height
 
     async def open_wallets(self, seed: str, customers: int) -> Wallets:
@@ -346,96 +365,116 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         numbers = range(
             self.shard.index, customers * self.shard.count, self.shard.count
         )
-        accounts = [Account.derived(seed, number) for number in numbers]
+        accounts = [Account.from_seed(seed, number) for number in numbers]
         wallets = self.client.wallets = Wallets(accounts, self.fees)
-        wallets.start_at(await nonces_of(self.client.every, accounts))
+        wallets.set_nonces(await nonces_of(self.client.all_nodes, accounts))
         return wallets
 
-    async def _provide(self, needs: dict[Account, int]) -> None:
-        async with self._funding:
-            await self.client.funds.provide(needs, self.fees, self._progress)
+    async def _fund_accounts(self, needs: dict[Account, int]) -> None:
+        async with self._funding_lock:
+            await self.client.funds.top_up(needs, self.fees, self._progress)
 
-    async def priced(
+    async def with_gas_limit(
         self, user: ChainUser, call: ContractCall, value: int, gas: int | None
-    ) -> Call:
+    ) -> TransactionCall:
         """Return a user's call with its gas limit. During the setup, also make sure
         that the user can pay for it.
         """
         if not isinstance(value, int) or value < 0:
             raise ValueError(f"value is a whole number of wei, not {value!r}")
-        function, plain = call.to + call.data[:4], Call(call.to, value, call.data, 0)
+        function, transaction = (
+            call.to + call.data[:4],
+            TransactionCall(call.to, value, call.data, 0),
+        )
         is_setup = user.operation.session.number < 0
         if is_setup and value:
             await self._fund_setup(user, value)  # The estimate needs the value.
         if not gas and (is_setup or function not in self._gas_limits):
-            limit = await self._estimate(user, call, plain, is_setup)
+            limit = await self._estimate_gas(user, call, transaction, is_setup)
             self._gas_limits[function] = max(limit, self._gas_limits.get(function, 0))
-        plain = Call(call.to, value, call.data, gas or self._gas_limits[function])
+        transaction = TransactionCall(
+            call.to, value, call.data, gas or self._gas_limits[function]
+        )
         if is_setup:
-            await self._fund_setup(user, plain.gas * self.fees.max_fee)
-        return plain
+            await self._fund_setup(user, transaction.gas * self.fees.max_fee)
+        return transaction
 
-    async def _estimate(
-        self, user: ChainUser, call: ContractCall, plain: Call, is_setup: bool
+    async def _estimate_gas(
+        self,
+        user: ChainUser,
+        call: ContractCall,
+        transaction: TransactionCall,
+        is_setup: bool,
     ) -> int:
         account = self.client.wallets.accounts[user.operation.session.customer]
         if is_setup and user.writes:
-            await self.settled_height()  # The call may depend on the previous one.
+            await (
+                self.wait_for_common_height()
+            )  # The call may depend on the previous one.
         try:
-            used = await estimate_gas(self.client.every, account, plain)
+            used = await estimate_gas(self.client.all_nodes, account, transaction)
         except RpcRefusal as refusal:
-            raise _error_of(refusal, call.name, call.abi) from None
+            raise _refusal_error(refusal, call.name, call.abi) from None
         return int(GAS_FACTOR * used) + GAS_RESERVE
 
     async def _fund_setup(self, user: ChainUser, wei: int) -> None:
         """Add to what a user needs during the setup, and provide it."""
         name, number = user.operation.step.operation, user.number
-        self._needs[name, number] += wei
-        need, accounts = self._needs[name, number], self.client.wallets.accounts
+        self._setup_needs_wei[name, number] += wei
+        need, accounts = (
+            self._setup_needs_wei[name, number],
+            self.client.wallets.accounts,
+        )
         if not name and not number:
             # All users will run the same `setup_user`, so one round funds them all.
-            await self._provide(dict.fromkeys(accounts, need))
-        elif name or need > self._needs[name, 0]:
-            await self._provide({accounts[number]: need})
+            await self._fund_accounts(dict.fromkeys(accounts, need))
+        elif name or need > self._setup_needs_wei[name, 0]:
+            await self._fund_accounts({accounts[number]: need})
 
-    async def settle(self) -> None:
+    async def wait_for_replication(self) -> None:
         """Wait until every node has the transactions of the setup."""
-        await self.settled_height()
+        await self.wait_for_common_height()
 
     def shared_state(self) -> dict[str, Any]:
         """Return the adapter's attributes that `join` sets in other load generators."""
-        own = {"seed": self.seed, "fees": self.fees, "_gas_limits": self._gas_limits}
-        return super().shared_state() | own
+        chain_state = {
+            "seed": self.seed,
+            "fees": self.fees,
+            "_gas_limits": self._gas_limits,
+        }
+        return super().shared_state() | chain_state
 
-    async def announce(self, plan: Sequence[Session], progress: Progress) -> None:
+    async def announce(
+        self, plan: Sequence[Session], progress: ProgressCallback
+    ) -> None:
         """Note the keys of the planned writes, and fund the users for them."""
         await super().announce(plan, progress)
-        if not self._needs:
+        if not self._setup_needs_wei:
             return
         costs = {
             name: wei + self.workload.wei_per_write
-            for (name, _), wei in self._needs.items()
+            for (name, _), wei in self._setup_needs_wei.items()
         }
         accounts, needs = self.client.wallets.accounts, Counter[Account]()
         for session in plan:
             for step in session.steps:
                 needs[accounts[session.customer]] += costs.get(step.operation, 0)
-        await self._provide(dict(needs))
+        await self._fund_accounts(dict(needs))
 
     async def provision(
-        self, plan: Sequence[Session], customers: int, progress: Progress
+        self, plan: Sequence[Session], customers: int, progress: ProgressCallback
     ) -> dict[str, float]:
         """Read the nonces of this shard's users."""
         assert self.seed is not None, "setup() or join() comes first"
-        await self.settled_height()
+        await self.wait_for_common_height()
         await self.open_wallets(self.seed, customers)
-        self.client.forget_setup()
+        self.client.discard_setup_observations()
         return {"accounts": float(customers)}
 
     def adopt(self, accounts: dict[str, int]) -> None:
         """Use the accounts that other adapters created, so that `audit` knows them."""
         super().adopt(accounts)
-        self.client.forget_setup()
+        self.client.discard_setup_observations()
 
     # After the load
 
@@ -444,13 +483,17 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         largest group of nodes that agree.
         """
         client = self.client
-        client.hits_of_load()
-        height = await newest_height(client.every, client.watcher.shown)
-        witnesses = await read_block_hashes(client.every, client.components, height)
-        self.trusted = agreeing(client.every, witnesses)
+        client.load_limit_counts()
+        height = await newest_height(
+            client.all_nodes, client.watcher.highest_receipt_block
+        )
+        node_states = await read_block_hashes(
+            client.all_nodes, client.components, height
+        )
+        self.trusted_nodes = largest_agreeing_group(client.all_nodes, node_states)
         keys = await self.stored_keys()
-        counted = [replace(w, orders=len(keys)) if w.digest else w for w in witnesses]
-        return Audit.of_keys(keys, tuple(counted))
+        counted = [replace(w, orders=len(keys)) if w.digest else w for w in node_states]
+        return Audit.from_keys(keys, tuple(counted))
 
     def observations(self) -> list[dict[str, Any]]:
         """Return the blocks seen during the load, and the limits that it hit."""

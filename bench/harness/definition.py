@@ -9,12 +9,12 @@ from typing import Any, Generic, TypeVar, overload
 from chandlery.bench.workload.profile import READ, WRITE
 
 WEIGHT_MIN = 1e-6
-MARK = "_chandlery_operation"
+OPERATION_ATTRIBUTE = "_chandlery_operation"
 Function = Callable[..., Awaitable[Any]]
 F = TypeVar("F", bound=Function)
 TargetT = TypeVar("TargetT")
 UserT = TypeVar("UserT")
-Key = str | bytes | int
+IdempotencyKey = str | bytes | int
 
 
 class Workload(Generic[TargetT, UserT]):
@@ -36,7 +36,7 @@ class Workload(Generic[TargetT, UserT]):
     async def setup_user(self, user: UserT, /) -> None:
         """Prepare one user before the load, such as by signing in."""
 
-    async def read_back(self, target: TargetT, /) -> Iterable[Key]:
+    async def read_back(self, target: TargetT, /) -> Iterable[IdempotencyKey]:
         """Return the idempotency key of every write that the target has applied, once
         for each time that it was applied. Without this method, a run is not audited.
         """
@@ -61,7 +61,7 @@ def read(weight: Any = 1) -> Any:
     """Mark an `async` method as an operation that changes nothing. `weight` is how
     often the operation occurs, relative to the others.
     """
-    return _marked(READ, weight, is_audited=False)
+    return _operation_decorator(READ, weight, is_audited=False)
 
 
 @overload
@@ -74,12 +74,12 @@ def write(weight: Any = 1, *, audit: bool = True) -> Any:
     The write must pass `user.key` to the target, so that a retry is recognized and the
     read-back can find it. Set `audit=False` for a write that stores no key.
     """
-    return _marked(WRITE, weight, audit)
+    return _operation_decorator(WRITE, weight, audit)
 
 
-def _marked(kind: str, weight: Any, is_audited: bool) -> Any:
+def _operation_decorator(kind: str, weight: Any, is_audited: bool) -> Any:
     if callable(weight):  # The decorator was used without parentheses.
-        return _marked(kind, 1, is_audited)(weight)
+        return _operation_decorator(kind, 1, is_audited)(weight)
     if not isinstance(weight, int | float) or not WEIGHT_MIN <= weight < math.inf:
         raise ValueError(f"a weight must be a positive number, not {weight!r}")
 
@@ -90,7 +90,7 @@ def _marked(kind: str, weight: Any, is_audited: bool) -> Any:
                 "users share one event loop"
             )
         definition = OperationDefinition(function, kind, float(weight), is_audited)
-        setattr(function, MARK, definition)
+        setattr(function, OPERATION_ATTRIBUTE, definition)
         return function
 
     return mark
@@ -104,10 +104,11 @@ def operations_of(workload: type[Any]) -> dict[str, OperationDefinition]:
     return {
         name: OperationDefinition(member, mark.kind, mark.weight, mark.is_audited)
         for name, member in members.items()
-        if inspect.isfunction(member) and (mark := getattr(member, MARK, None))
+        if inspect.isfunction(member)
+        and (mark := getattr(member, OPERATION_ATTRIBUTE, None))
     }
 
 
-def defines(workload: type[Any], method: str) -> bool:
+def overrides_hook(workload: type[Any], method: str) -> bool:
     """Return whether a class overrides one of the optional methods of `Workload`."""
     return getattr(workload, method) is not getattr(Workload, method)

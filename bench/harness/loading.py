@@ -15,9 +15,14 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, TypeVar
 
-from chandlery.bench.errors import BenchError, reading
+from chandlery.bench.errors import BenchError, converting_read_errors
 from chandlery.bench.harness.chain import ChainWorkload
-from chandlery.bench.harness.definition import MARK, Workload, defines, operations_of
+from chandlery.bench.harness.definition import (
+    OPERATION_ATTRIBUTE,
+    Workload,
+    operations_of,
+    overrides_hook,
+)
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
 from chandlery.bench.harness.service import ServiceWorkload
 from chandlery.bench.workload.profile import (
@@ -29,7 +34,7 @@ from chandlery.bench.workload.profile import (
 )
 from chandlery.common.documents import decode_text, read_bytes
 
-MODULE = "_chandlery_workload"
+MODULE_NAME = "_chandlery_workload"
 SOURCE_BYTES_MAX = 4 << 20
 HOOKS = ("setup", "setup_user", "read_back")
 SETTINGS: dict[str, tuple[str, Callable[[Any], bool]]] = {
@@ -50,7 +55,7 @@ SETTINGS: dict[str, tuple[str, Callable[[Any], bool]]] = {
 }
 """What each class attribute of a workload must be, and the test for that."""
 W = TypeVar("W", bound=Workload[Any, Any])
-_siblings: list[
+_sibling_modules: list[
     str
 ] = []  # The modules that the last workload imported from its folder.
 
@@ -77,7 +82,7 @@ class WorkloadFile:
     @property
     def code(self) -> UserCode:
         """The files whose lines error messages name."""
-        return _code_of(self.source)
+        return _user_code_of(self.source)
 
 
 def load_workload(path: Path) -> WorkloadFile:
@@ -85,37 +90,37 @@ def load_workload(path: Path) -> WorkloadFile:
     if path.suffix != ".py":
         # Executing another file by mistake could show its secrets in an error.
         raise BenchError("--workload needs a Python file, whose name ends with .py")
-    with reading():
+    with converting_read_errors():
         data = read_bytes(path, SOURCE_BYTES_MAX)
         text = decode_text(data, str(path))
     path = path.resolve()
-    module = _executed(path, text)
-    with reading():
+    module = _execute_module(path, text)
+    with converting_read_errors():
         files = {path.name: data} | {
             sibling.relative_to(path.parent).as_posix(): read_bytes(sibling)
             for sibling in _sibling_files()
         }
     source = WorkloadSource(path, files)
-    code = _code_of(source)
-    chain = _class_in(module, ChainWorkload, code)
-    service = _class_in(module, ServiceWorkload, code)
+    code = _user_code_of(source)
+    chain = _find_workload_class(module, ChainWorkload, code)
+    service = _find_workload_class(module, ServiceWorkload, code)
     classes = [found for found in (chain, service) if found is not None]
     if not classes:
         raise WorkloadError(
-            f"{code.place(str(path), None)} defines no workload: subclass "
+            f"{code.format_location(str(path), None)} defines no workload: subclass "
             "ChainWorkload or ServiceWorkload from chandlery.workload"
         )
-    for found in classes:
-        _check_class(found, code)
+    for workload_class in classes:
+        _check_class(workload_class, code)
     if chain is not None and service is not None:
-        _check_alike(chain, service, code)
-    profile = _profile_of(classes, source)
+        _check_same_operations(chain, service, code)
+    profile = _build_profile(classes, source)
     served = _service_files(service, path.parent)
-    profile = replace(profile, digests=_digests({**files, **served}))
+    profile = replace(profile, digests=_source_digests({**files, **served}))
     return WorkloadFile(source, profile, chain, service)
 
 
-def load_copy(source: WorkloadSource, scratch: Path) -> WorkloadFile:
+def load_workload_copy(source: WorkloadSource, scratch: Path) -> WorkloadFile:
     """Execute a workload in a load generator. The original files are used if this
     machine has them unchanged. Otherwise copies are written to `scratch`.
     """
@@ -147,11 +152,11 @@ def _sha256(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()
 
 
-def _digests(files: Mapping[str, bytes]) -> tuple[SourceDigest, ...]:
+def _source_digests(files: Mapping[str, bytes]) -> tuple[SourceDigest, ...]:
     return tuple(SourceDigest(name, _sha256(data)) for name, data in files.items())
 
 
-def _code_of(source: WorkloadSource) -> UserCode:
+def _user_code_of(source: WorkloadSource) -> UserCode:
     return UserCode([source.path.parent / name for name in source.files])
 
 
@@ -171,10 +176,10 @@ def _service_files(
 # Executing the file
 
 
-def _executed(path: Path, text: str) -> ModuleType:
-    while _siblings:
-        sys.modules.pop(_siblings.pop(), None)
-    module = sys.modules[MODULE] = ModuleType(MODULE)
+def _execute_module(path: Path, text: str) -> ModuleType:
+    while _sibling_modules:
+        sys.modules.pop(_sibling_modules.pop(), None)
+    module = sys.modules[MODULE_NAME] = ModuleType(MODULE_NAME)
     module.__file__ = str(path)
     try:
         with _importing_from(path.parent):
@@ -202,12 +207,14 @@ def _importing_from(folder: Path) -> Iterator[None]:
         sys.path.remove(str(folder))
         if str(folder) not in sys.path:
             sys.path.append(str(folder))
-        _siblings.extend(
-            name for name in sorted(sys.modules.keys() - before) if _is_in(folder, name)
+        _sibling_modules.extend(
+            name
+            for name in sorted(sys.modules.keys() - before)
+            if _is_imported_from(folder, name)
         )
 
 
-def _is_in(folder: Path, module: str) -> bool:
+def _is_imported_from(folder: Path, module: str) -> bool:
     """Return whether a module was found through `folder`, rather than in a virtual
     environment somewhere below it.
     """
@@ -217,52 +224,61 @@ def _is_in(folder: Path, module: str) -> bool:
 
 
 def _sibling_files() -> list[Path]:
-    return [Path(str(sys.modules[name].__file__)) for name in _siblings]
+    return [Path(str(sys.modules[name].__file__)) for name in _sibling_modules]
 
 
 # Checking the classes
 
 
-def _class_in(module: ModuleType, base: type[W], code: UserCode) -> type[W] | None:
+def _find_workload_class(
+    module: ModuleType, base: type[W], code: UserCode
+) -> type[W] | None:
     """Return the module's subclass of `base`, ignoring the bases of other classes."""
-    found = dict.fromkeys(
+    subclasses = dict.fromkeys(
         value
         for value in vars(module).values()
         if inspect.isclass(value) and issubclass(value, base) and value is not base
     )
     leaves = [
-        one for one in found if not any(one in other.__mro__[1:] for other in found)
+        one
+        for one in subclasses
+        if not any(one in other.__mro__[1:] for other in subclasses)
     ]
     if len(leaves) > 1:
         names = " and ".join(sorted(one.__name__ for one in leaves))
         raise WorkloadError(
-            f"{code.place_of(leaves[-1])}: {names} are each a {base.__name__}; keep one"
+            f"{code.location_of(leaves[-1])}: {names} are each a {base.__name__}; keep "
+            "one"
         )
     return leaves[0] if leaves else None
 
 
 def _check_class(workload: type[Any], code: UserCode) -> None:
     name, operations = workload.__name__, operations_of(workload)
-    hooks = {hook: getattr(workload, hook) for hook in HOOKS if defines(workload, hook)}
+    hooks = {
+        hook: getattr(workload, hook)
+        for hook in HOOKS
+        if overrides_hook(workload, hook)
+    }
     methods = hooks | {n: operation.function for n, operation in operations.items()}
     for method, function in methods.items():
         if problem := _method_problem(method, function, method in hooks):
-            raise WorkloadError(f"{code.place_of(function)}: {problem}")
+            raise WorkloadError(f"{code.location_of(function)}: {problem}")
     if not operations:
         raise WorkloadError(
-            f"{code.place_of(workload)}: {name} has no operation; mark a method with "
-            "@read or @write"
+            f"{code.location_of(workload)}: {name} has no operation; mark a method "
+            "with @read or @write"
         )
     for attribute, (wanted, is_right) in SETTINGS.items():
         if hasattr(workload, attribute) and not is_right(getattr(workload, attribute)):
-            place = code.place_of(workload)
+            place = code.location_of(workload)
             raise WorkloadError(f"{place}: {name}.{attribute} must be {wanted}")
-    with code.located(workload.__init__):
+    with code.locating_errors(workload.__init__):
         workload()
 
 
 def _method_problem(name: str, function: Any, is_hook: bool) -> str | None:
-    if is_hook and hasattr(function, MARK):
+    if is_hook and hasattr(function, OPERATION_ATTRIBUTE):
         return f"an operation cannot be named {name}"
     if not inspect.iscoroutinefunction(function):
         return f"{name} must be an `async def` method without `yield`"
@@ -275,37 +291,37 @@ def _method_problem(name: str, function: Any, is_hook: bool) -> str | None:
     return None
 
 
-def _check_alike(first: type[Any], second: type[Any], code: UserCode) -> None:
+def _check_same_operations(first: type[Any], second: type[Any], code: UserCode) -> None:
     """Raise WorkloadError unless both backends would get the same load and audit."""
     for one, other in ((first, second), (second, first)):
-        theirs = operations_of(other)
-        for name, mine in operations_of(one).items():
-            if name not in theirs or mine != replace(
-                theirs[name], function=mine.function
+        other_operations = operations_of(other)
+        for name, definition in operations_of(one).items():
+            if name not in other_operations or definition != replace(
+                other_operations[name], function=definition.function
             ):
                 raise WorkloadError(
-                    f"{code.place_of(mine.function)}: {other.__name__} needs an "
-                    f"operation {name} with the same decorator and weight, so that "
+                    f"{code.location_of(definition.function)}: {other.__name__} needs "
+                    f"an operation {name} with the same decorator and weight, so that "
                     "both backends get the same load"
                 )
-        if defines(one, "read_back") and not defines(other, "read_back"):
+        if overrides_hook(one, "read_back") and not overrides_hook(other, "read_back"):
             raise WorkloadError(
-                f"{code.place_of(one.read_back)}: {other.__name__} needs a read_back "
-                "too, so that both backends are audited alike"
+                f"{code.location_of(one.read_back)}: {other.__name__} needs a "
+                "read_back too, so that both backends are audited alike"
             )
 
 
-def _profile_of(
+def _build_profile(
     classes: Sequence[type[Workload[Any, Any]]], source: WorkloadSource
 ) -> WorkloadProfile:
     operations = operations_of(classes[0])
     writes = tuple(name for name, one in operations.items() if one.kind == WRITE)
     reads = tuple(name for name, one in operations.items() if one.kind == READ)
     counted = writes or reads
-    usual = counted[0].replace("_", " ") if len(counted) == 1 else ""
-    noun = next((one.noun for one in classes if one.noun), usual)
+    default_noun = counted[0].replace("_", " ") if len(counted) == 1 else ""
+    noun = next((one.noun for one in classes if one.noun), default_noun)
     noun = noun or (WRITE if writes else READ)
-    has_read_back = defines(classes[0], "read_back")
+    has_read_back = overrides_hook(classes[0], "read_back")
     return WorkloadProfile(
         name=source.path.stem,
         operations=tuple(

@@ -16,9 +16,9 @@ from typing import Any
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import Outcome, Record
-from chandlery.common.showing import shown_text
+from chandlery.common.showing import redact_urls_in_text
 
-MESSAGE_MAX = 600
+MESSAGE_LENGTH_MAX = 600
 ERRORS_SHOWN = 3
 BLOCKING_SOCKET_METHODS = {"connect", "recv", "recv_into", "send", "sendall"}
 
@@ -39,26 +39,28 @@ class UserCode:
         """Return whether a code object's file is one of the user's."""
         return Path(filename) in self.files
 
-    def place(self, filename: str, line: int | None) -> str:
+    def format_location(self, filename: str, line: int | None) -> str:
         """Return `FILE:LINE`, with a path relative to the working directory if that is
         possible.
         """
-        path, here = Path(filename), Path.cwd()
-        shown = path.relative_to(here) if path.is_relative_to(here) else path
-        return f"{shown}:{line}" if line else str(shown)
+        path, working_dir = Path(filename), Path.cwd()
+        display_path = (
+            path.relative_to(working_dir) if path.is_relative_to(working_dir) else path
+        )
+        return f"{display_path}:{line}" if line else str(display_path)
 
-    def place_of(self, definition: Any) -> str:
+    def location_of(self, definition: Any) -> str:
         """Return the place at which a function or class is defined, or else the main
         file.
         """
         if inspect.isclass(definition):
             with suppress(OSError, TypeError):
                 line = inspect.getsourcelines(definition)[1]
-                return self.place(inspect.getfile(definition), line)
+                return self.format_location(inspect.getfile(definition), line)
         code = getattr(inspect.unwrap(definition), "__code__", None)
         if code is None or not self.contains(code.co_filename):
-            return self.place(str(self.files[0]), None)
-        return self.place(code.co_filename, code.co_firstlineno)
+            return self.format_location(str(self.files[0]), None)
+        return self.format_location(code.co_filename, code.co_firstlineno)
 
     def describe(self, error: BaseException, function: Any = None) -> str:
         """Return an error's message after the innermost line of the user's code that
@@ -67,24 +69,27 @@ class UserCode:
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
         if isinstance(error, SyntaxError) and error.filename:
-            place = self.place(error.filename, error.lineno)
-            return f"{place}: {type(error).__name__}: {error.msg}"
+            location = self.format_location(error.filename, error.lineno)
+            return f"{location}: {type(error).__name__}: {error.msg}"
         # The cause of a timeout is the cancellation, which has the waiting line.
-        frames = self._frames(error) or self._frames(error.__cause__)
+        frames = self._user_frames(error) or self._user_frames(error.__cause__)
         if frames:
-            place = self.place(frames[-1].filename, frames[-1].lineno)
+            location = self.format_location(frames[-1].filename, frames[-1].lineno)
             name = frames[-1].name
         else:
-            place, name = self.place_of(function), getattr(function, "__name__", "<")
-        inside = "" if name.startswith("<") else f" in {name}:"
-        return f"{place}:{inside} {_message_of(error)}"
+            location, name = (
+                self.location_of(function),
+                getattr(function, "__name__", "<"),
+            )
+        function_text = "" if name.startswith("<") else f" in {name}:"
+        return f"{location}:{function_text} {_message_of(error)}"
 
-    def _frames(self, error: BaseException | None) -> list[traceback.FrameSummary]:
+    def _user_frames(self, error: BaseException | None) -> list[traceback.FrameSummary]:
         frames = traceback.extract_tb(error.__traceback__) if error else []
         return [frame for frame in frames if self.contains(frame.filename)]
 
     @contextmanager
-    def located(self, function: Any = None) -> Iterator[None]:
+    def locating_errors(self, function: Any = None) -> Iterator[None]:
         """Convert an error in the `with` block to a WorkloadError that names a line."""
         try:
             yield
@@ -103,11 +108,11 @@ class UserCode:
         Such a call stops every user of the load generator. It is recognized by the
         function that is called, so a slow machine causes no false alarm.
         """
-        found: list[str] = []
+        locations: list[str] = []
 
         def watch(frame: FrameType, event: str, function: Any) -> None:
-            if event == "c_call" and not found and _is_blocking(function):
-                found.extend(self._blocked_at(frame, function))
+            if event == "c_call" and not locations and _is_blocking(function):
+                locations.extend(self._blocking_call_location(frame, function))
 
         before = sys.getprofile()
         sys.setprofile(watch)
@@ -115,16 +120,18 @@ class UserCode:
             yield
         finally:
             sys.setprofile(before)
-        if found:
-            raise WorkloadError(found[0])
+        if locations:
+            raise WorkloadError(locations[0])
 
-    def _blocked_at(self, innermost: FrameType, function: Any) -> Iterator[str]:
+    def _blocking_call_location(
+        self, innermost: FrameType, function: Any
+    ) -> Iterator[str]:
         for frame, line in traceback.walk_stack(innermost):
             if frame.f_globals.get("__name__", "").startswith("chandlery."):
                 return
             if self.contains(frame.f_code.co_filename):
                 yield (
-                    f"{self.place(frame.f_code.co_filename, line)}: in "
+                    f"{self.format_location(frame.f_code.co_filename, line)}: in "
                     f"{frame.f_code.co_name}: this line blocks the load generator in "
                     f"{function.__name__}(); use `await asyncio.sleep()` and the "
                     "requests of `user`"
@@ -132,14 +139,14 @@ class UserCode:
                 return
 
 
-def errors_line(records: Iterable[Record]) -> str:
+def format_error_summary(records: Iterable[Record]) -> str:
     """Name the most common errors of a trial's unsuccessful operations, because they
     may lie in the workload rather than in the target. Return "" if there are none.
     """
     errors = Counter(
         (record.operation, record.attempts[-1].error)
         for record in records
-        if record.outcome != Outcome.OK and not record.is_cut_short
+        if record.outcome != Outcome.OK and not record.is_interrupted
     )
     return "; ".join(
         f"{count:,} of {name} ended with {error}"
@@ -155,7 +162,7 @@ def _is_blocking(function: Callable[..., Any]) -> bool:
 
 
 def _message_of(error: BaseException) -> str:
-    text = shown_text(str(error))[:MESSAGE_MAX]
+    text = redact_urls_in_text(str(error))[:MESSAGE_LENGTH_MAX]
     if isinstance(error, BenchError):
         return text
     if isinstance(error, TimeoutError) and not text:

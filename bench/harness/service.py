@@ -17,8 +17,12 @@ from urllib.parse import quote, urlencode
 
 import orjson
 
-from chandlery.bench.clients.http import REPEATABLE, Reply, RequestFailed
-from chandlery.bench.clients.interface import Answer, Progress, RequestError
+from chandlery.bench.clients.http import IDEMPOTENT_METHODS, JsonResponse, RequestFailed
+from chandlery.bench.clients.interface import (
+    AttemptResult,
+    ProgressCallback,
+    RequestError,
+)
 from chandlery.bench.clients.service import HEALTH_PATH, ServiceClient
 from chandlery.bench.harness.adapter import (
     NO_CODE,
@@ -113,7 +117,7 @@ class Service(Requests):
                 reply = await client.request(0, 1, method, path, json, headers)
         except RequestFailed as failure:
             raise RequestError(failure.answer(method not in SAFE_METHODS)) from None
-        return _body_of(reply, method, path, method not in SAFE_METHODS)
+        return _checked_body(reply, method, path, method not in SAFE_METHODS)
 
 
 class ServiceUser(User, Requests):
@@ -130,11 +134,11 @@ class ServiceUser(User, Requests):
         body: object = None,
         headers: Headers = None,
         expected_key: bytes = b"",
-    ) -> Reply:
+    ) -> JsonResponse:
         """Send a request as it is, and return the response whatever its status."""
         operation, adapter = self.operation, self._adapter
         self.requests += 1
-        home = await adapter.home_of(operation.session.customer)
+        home = await adapter.preferred_endpoint(operation.session.customer)
         try:
             return await adapter.client.request(
                 *(home, operation.attempt, method, path, body, headers),
@@ -156,7 +160,7 @@ class ServiceUser(User, Requests):
         try:
             reply = await self.send(method, path, json, headers)
         except RequestError as error:
-            if is_change and method in REPEATABLE:
+            if is_change and method in IDEMPOTENT_METHODS:
                 # The HTTP library resends such a request if a kept connection breaks,
                 # so a refused connection does not prove that nothing was sent.
                 error.answer = replace(error.answer, outcome=Outcome.UNKNOWN)
@@ -164,18 +168,18 @@ class ServiceUser(User, Requests):
         if wait_s := reply.retry_after_s:
             # The jitter keeps users from retrying at the same moment.
             await asyncio.sleep(wait_s * random.uniform(1, 2))
-        body = _body_of(reply, method, path, self._is_write)
+        body = _checked_body(reply, method, path, self._is_write)
         self.writes += is_change
         return body
 
 
-def _body_of(reply: Reply, method: str, path: str, is_write: bool) -> Any:
+def _checked_body(reply: JsonResponse, method: str, path: str, is_write: bool) -> Any:
     status = reply.status
     if status < 300:
         return reply.body
     # A redirect may follow a write that was applied, as after a submitted form.
     is_refused = 400 <= status < 500
-    answer = Answer(
+    answer = AttemptResult(
         Outcome.UNKNOWN if is_write and not is_refused else Outcome.FAILED,
         retryable=status >= 500 or status in RETRIED_STATUSES,
         error=f"http_{status}",
@@ -224,11 +228,11 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
         """Return the argument of the workload's `setup` and `read_back`."""
         return Service(self)
 
-    async def create_users(self, count: int, progress: Progress) -> list[str]:
+    async def create_users(self, count: int, progress: ProgressCallback) -> list[str]:
         """Return names that a service which outlives the trial has not seen before."""
         unique = secrets.token_hex(4)
         return [f"user-{unique}-{number}" for number in range(count)]
 
-    async def home_of(self, customer: int) -> int:
+    async def preferred_endpoint(self, customer: int) -> int:
         """Return the index of the entrance that a user prefers."""
-        return self.client.home_of(customer)
+        return self.client.preferred_endpoint(customer)

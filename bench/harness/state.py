@@ -13,7 +13,7 @@ from typing import Any
 from chandlery.bench.errors import BenchError
 
 
-def saved_state(workload: object, harness: Mapping[str, Any]) -> bytes:
+def pickle_state(workload: object, harness: Mapping[str, Any]) -> bytes:
     """Return the workload's state, together with the harness's own. Raises BenchError
     if `self` or a user's state holds something that cannot be copied.
     """
@@ -24,7 +24,7 @@ def saved_state(workload: object, harness: Mapping[str, Any]) -> bytes:
                 f"{name} cannot be copied to the load generators ({problem}); store "
                 "only plain data and contracts"
             )
-    shared = [_variables_of(owner) for owner in _owners(workload)]
+    shared = [_variables_of(owner) for owner in _state_owners(workload)]
     return pickle.dumps((vars(workload), shared, harness))
 
 
@@ -32,13 +32,13 @@ def restore_state(workload: object, state: bytes) -> Mapping[str, Any]:
     """Give a new workload object the saved state, and return the harness's part."""
     own, shared, harness = pickle.loads(state)
     vars(workload).update(own)
-    for owner, variables in zip(_owners(workload), shared, strict=True):
+    for owner, variables in zip(_state_owners(workload), shared, strict=True):
         for name, value in variables.items():
             setattr(owner, name, value)
     return dict(harness)
 
 
-def _owners(workload: object) -> list[object]:
+def _state_owners(workload: object) -> list[object]:
     """Return the workload's module, and its classes that are defined there."""
     module = type(workload).__module__
     classes = [base for base in type(workload).__mro__ if base.__module__ == module]

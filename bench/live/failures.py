@@ -1,13 +1,13 @@
 """Logs errors in background tasks, and keeps a message about each for the web page.
 
-    failures = Failures()
-    failures.watch(asyncio.create_task(count()), "Counting the orders")
-    with failures.caught("Reading the logs"):
+    failures = BackgroundErrors()
+    failures.watch_task(asyncio.create_task(count()), "Counting the orders")
+    with failures.catching("Reading the logs"):
         ...
     failures.shown  # "Counting the orders failed: the shop does not answer."
 
-If `Failures` is given a folder, it also writes the messages to a file there. Another
-process can read that file with `failures_in`.
+If `BackgroundErrors` is given a folder, it also writes the messages to a file there.
+Another process can read that file with `read_background_errors`.
 """
 
 import asyncio
@@ -17,22 +17,22 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-FILE = "failures.txt"
+FAILURES_FILE = "failures.txt"
 
 logger = logging.getLogger(__name__)
 
 
-class Failures:
+class BackgroundErrors:
     """The latest error message for each kind of background work."""
 
     def __init__(self, folder: Path | None = None) -> None:
         self._folder = folder
-        self._sentences: dict[str, str] = {}
+        self._message_by_task: dict[str, str] = {}
 
     @property
-    def shown(self) -> str:
+    def messages(self) -> str:
         """One sentence per failure; empty if nothing has failed."""
-        return " ".join(self._sentences.values())
+        return " ".join(self._message_by_task.values())
 
     def report(self, work: str, error: BaseException) -> None:
         """Record that a background task failed, and log the error with its traceback.
@@ -43,15 +43,15 @@ class Failures:
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
         sentence = f"{work} failed: {str(error).rstrip('.') or type(error).__name__}."
-        if self._sentences.get(work) == sentence:
+        if self._message_by_task.get(work) == sentence:
             return
-        self._sentences[work] = sentence
+        self._message_by_task[work] = sentence
         logger.error("%s", sentence, exc_info=error)
         if self._folder is not None:
-            (self._folder / FILE).write_text(self.shown, encoding="utf-8")
+            (self._folder / FAILURES_FILE).write_text(self.messages, encoding="utf-8")
 
     @contextmanager
-    def caught(self, work: str) -> Iterator[None]:
+    def catching(self, work: str) -> Iterator[None]:
         """Catch any exception in the `with` block, and record it as a task's failure.
 
         The argument `work` is the task's name. If the block succeeds, the task's
@@ -62,9 +62,9 @@ class Failures:
         except Exception as error:
             self.report(work, error)
         else:
-            self._sentences.pop(work, None)
+            self._message_by_task.pop(work, None)
 
-    def watch(self, task: asyncio.Task[Any], work: str) -> None:
+    def watch_task(self, task: asyncio.Task[Any], work: str) -> None:
         """If `task` ends with an exception, record it as a failure under the name
         `work`.
         """
@@ -76,7 +76,7 @@ class Failures:
         task.add_done_callback(on_done)
 
 
-def failures_in(folder: Path) -> str:
+def read_background_errors(folder: Path) -> str:
     """Return the failure messages that another process wrote to this folder."""
-    path = folder / FILE
+    path = folder / FAILURES_FILE
     return path.read_text(encoding="utf-8") if path.exists() else ""

@@ -3,7 +3,7 @@
     async with Observer(descriptor) as observer:  # the content of `descriptor.json`
         state = await observer.state()  # about once a second
         state["shoppers"] = shoppers.drawn()
-        await observer.act("db1", "machine-loss")
+        await observer.apply_action("db1", "machine-loss")
 
 `static/picture.js` draws the diagram. Component states come from the deployment's
 supervisor process, and link traffic from the kernel's TCP counters. The leader is the
@@ -27,40 +27,40 @@ from chandlery.bench.clients.control import Control, ControlError, primary_locat
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import Cgroups
 from chandlery.bench.faults.effects import Injection
-from chandlery.bench.faults.equipment import Equipment
-from chandlery.bench.live.failures import Failures
-from chandlery.bench.live.traffic import Address, Traffic
+from chandlery.bench.faults.equipment import FaultTools
+from chandlery.bench.live.failures import BackgroundErrors
+from chandlery.bench.live.traffic import Address, TrafficMeter
 from chandlery.bench.results.descriptor import (
-    PEOPLE,
+    CUSTOMERS_ID,
     PRIMARY,
-    drawing_of,
-    drawn_part,
+    component_diagram_entry,
     label_of,
+    topology_diagram,
 )
-from chandlery.bench.workload.fault_kinds import MACHINE_LOSS, Tool
-from chandlery.common.processes.control import ComponentState, folder_of
+from chandlery.bench.workload.fault_kinds import MACHINE_LOSS, InjectionTool
+from chandlery.common.processes.control import ComponentState, data_directory_of
 
 __all__ = ["Observer", "label_of"]
 
-ASK_TIMEOUT_S = 1.0
+QUERY_TIMEOUT_S = 1.0
 START_TIMEOUT_S = 60.0
 REFUSED_WITHIN_S = 0.3
-STANDING_EVERY_S = 1.0
+LEADER_POLL_S = 1.0
 # A component counts as idle if its CPU time has not changed for this many seconds.
 IDLE_AFTER_S = 2.5
-BEHIND_BLOCKS = 5
-STATES = {"running": "up", "paused": "frozen", "starting": "starting"}
-CAN = {
+LAGGING_BLOCKS = 5
+DISPLAY_STATES = {"running": "up", "paused": "frozen", "starting": "starting"}
+ACTIONS_BY_STATE = {
     "up": (MACHINE_LOSS, "kill", "pause"),
     "behind": (MACHINE_LOSS, "kill", "pause"),
     "frozen": ("resume", MACHINE_LOSS, "kill"),
     "cut": ("join", MACHINE_LOSS, "kill"),
     "down": ("restart",),
 }
-REMEDIES = {MACHINE_LOSS: "restart", "kill": "restart", "pause": "resume"}
+REPAIR_BY_FAULT = {MACHINE_LOSS: "restart", "kill": "restart", "pause": "resume"}
 """The process faults of the live pages, and the action that ends each of them."""
-ACTIONS = (*REMEDIES, "resume", "restart", "cut", "join")
-NEWEST_BLOCK = {
+ACTIONS = (*REPAIR_BY_FAULT, "resume", "restart", "cut", "join")
+LATEST_BLOCK_REQUEST = {
     "jsonrpc": "2.0",
     "id": 1,
     "method": "eth_getBlockByNumber",
@@ -68,14 +68,14 @@ NEWEST_BLOCK = {
 }
 
 
-Split = Callable[[Collection[str]], Awaitable[None]]
+PartitionFunction = Callable[[Collection[str]], Awaitable[None]]
 """The type of a function that partitions the network. The function isolates the named
 components from all other components, and heals any earlier partition.
 """
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class LeaderStatus:
     """The deployment's current leader, and the nodes that lag behind the others.
 
     The leader is the primary database or, on a blockchain, the proposer of the latest
@@ -95,8 +95,8 @@ class Observer:
         self,
         descriptor: Mapping[str, Any],
         cgroups: Path | None = None,
-        split: Split | None = None,
-        failures: Failures | None = None,
+        split: PartitionFunction | None = None,
+        failures: BackgroundErrors | None = None,
     ) -> None:
         """Create an observer for a running deployment.
 
@@ -108,23 +108,23 @@ class Observer:
         Slow actions continue in the background. Their errors are recorded in
         `failures`.
         """
-        self._failures = failures or Failures()
-        self._descriptor, self._drawing = descriptor, drawing_of(descriptor)
+        self._failures = failures or BackgroundErrors()
+        self._descriptor, self._diagram = descriptor, topology_diagram(descriptor)
         self._control = Control(descriptor["control"], START_TIMEOUT_S)
-        self._locate = primary_locator(folder_of(self._control.path))
+        self._locate_role = primary_locator(data_directory_of(self._control.path))
         self._cgroups = None if cgroups is None else Cgroups(cgroups)
-        self._equipment = Equipment(cgroups=self._cgroups)
-        self._stopped: dict[str, Injection] = {}
+        self._equipment = FaultTools(cgroups=self._cgroups)
+        self._process_faults: dict[str, Injection] = {}
         self._partitions: dict[str, Injection] = {}
         self._split = split
-        self._cut: set[str] = set()
-        self._listeners = listeners_of(descriptor)
-        self._traffic = Traffic(self._listeners, PEOPLE)
-        self._cpu: dict[str, tuple[float, float, float]] = {}
+        self._isolated: set[str] = set()
+        self._listeners = listener_names(descriptor)
+        self._traffic = TrafficMeter(self._listeners, CUSTOMERS_ID)
+        self._cpu_samples: dict[str, tuple[float, float, float]] = {}
         self._http: aiohttp.ClientSession | None = None
-        self._standing, self._standing_s = Standing(), float("-inf")
-        self._acting: set[asyncio.Task[None]] = set()
-        self.lost_elsewhere: Collection[str] = ()
+        self._leader_status, self._leader_checked_s = LeaderStatus(), float("-inf")
+        self._action_tasks: set[asyncio.Task[None]] = set()
+        self.lost_by_scenario: Collection[str] = ()
         """The machines that a scenario has taken away, and will bring back itself."""
         self.components: list[ComponentState] = []
         """The components' states, as the supervisor last reported them."""
@@ -141,7 +141,7 @@ class Observer:
         """
         if self._cgroups is not None:
             self._cgroups.close()
-        for task in self._acting:
+        for task in self._action_tasks:
             task.cancel()
         if self._http is not None:
             await self._http.close()
@@ -153,7 +153,7 @@ class Observer:
         stops.
         """
         try:
-            async with asyncio.timeout(ASK_TIMEOUT_S):
+            async with asyncio.timeout(QUERY_TIMEOUT_S):
                 self.components = await self._control.components(sampled=False)
         except TimeoutError:
             # The supervisor is slow to respond. Keep the last known component states.
@@ -162,53 +162,55 @@ class Observer:
             self.components = []
         components = self.components
         running = [one.name for one in components if one.state == "running"]
-        if time.monotonic() - self._standing_s > STANDING_EVERY_S:
-            self._standing_s = time.monotonic()
-            self._standing = await self._look_up(running)
-        parts = [self._part(each) for each in components]
+        if time.monotonic() - self._leader_checked_s > LEADER_POLL_S:
+            self._leader_checked_s = time.monotonic()
+            self._leader_status = await self._query_leader_status(running)
+        parts = [self._diagram_entry(each) for each in components]
         return {
-            "title": self._drawing["title"],
-            "parts": [drawn_part(PEOPLE, PEOPLE), *parts] if parts else [],
+            "title": self._diagram["title"],
+            "parts": [component_diagram_entry(CUSTOMERS_ID, CUSTOMERS_ID), *parts]
+            if parts
+            else [],
             "links": self._links(components),
         }
 
-    async def act(self, part: str, action: str) -> None:
+    async def apply_action(self, part: str, action: str) -> None:
         """Apply an action to a component: "machine-loss", "kill", "pause", "resume",
         "restart", "cut" (partition it from the network) or "join" (reconnect it).
 
         A slow action continues in the background after this method returns. Raises
         BenchError.
         """
-        if part in self.lost_elsewhere:
+        if part in self.lost_by_scenario:
             raise BenchError(f"the scenario has broken {part}, and will repair it")
-        if action == "resume" and self.is_lost(part):
+        if action == "resume" and self.is_machine_lost(part):
             raise BenchError(f"{part} has lost its machine, and can only be restarted")
         if action in ("cut", "join"):
-            await self._set_cut(part, action == "cut")
+            await self._set_partitioned(part, action == "cut")
             return
-        task = asyncio.create_task(self._command(part, action))
-        self._acting.add(task)
-        task.add_done_callback(self._acting.discard)
-        done, _ = await asyncio.wait({task}, timeout=REFUSED_WITHIN_S)
-        if done:
+        task = asyncio.create_task(self._apply_process_action(part, action))
+        self._action_tasks.add(task)
+        task.add_done_callback(self._action_tasks.discard)
+        finished, _ = await asyncio.wait({task}, timeout=REFUSED_WITHIN_S)
+        if finished:
             task.result()
         else:
-            self._failures.watch(task, f"The {action} of {label_of(part)}")
+            self._failures.watch_task(task, f"The {action} of {label_of(part)}")
 
-    async def _command(self, part: str, action: str) -> None:
+    async def _apply_process_action(self, part: str, action: str) -> None:
         """Inject or end a process fault. A component has one such fault at a time."""
-        earlier = self._stopped.get(part)
+        earlier = self._process_faults.get(part)
         async with AsyncExitStack() as closing:
             # Each action has its own connection, because a restart takes long.
             control = Control(self._control.path, START_TIMEOUT_S)
             closing.push_async_callback(control.close)
-            if action in REMEDIES:
-                tool = self._tool(action)
+            if action in REPAIR_BY_FAULT:
+                tool = self._select_tool(action)
                 fault = Injection(action, (part,), tool, control, self._equipment)
                 await fault.apply()
-                self._stopped[part] = fault
-            elif earlier and action == REMEDIES[earlier.kind]:
-                del self._stopped[part]
+                self._process_faults[part] = fault
+            elif earlier and action == REPAIR_BY_FAULT[earlier.kind]:
+                del self._process_faults[part]
             else:
                 # The user may also repair what was broken from a terminal.
                 await control.request(action, component=part)
@@ -217,86 +219,102 @@ class Observer:
                 closing.push_async_callback(earlier.control.close)
                 await earlier.undo()
 
-    def _tool(self, kind: str) -> Tool:
+    def _select_tool(self, kind: str) -> InjectionTool:
         if kind != MACHINE_LOSS:
-            return Tool.SUPERVISOR
-        return Tool.FREEZE if self._cgroups is None else Tool.FREEZE_AND_FILTER
+            return InjectionTool.SUPERVISOR
+        return (
+            InjectionTool.FREEZE
+            if self._cgroups is None
+            else InjectionTool.FREEZE_AND_FILTER
+        )
 
-    def is_lost(self, part: str) -> bool:
+    def is_machine_lost(self, part: str) -> bool:
         """Return whether a component's machine is lost. The supervisor only knows that
         its processes are paused.
         """
-        own = self._stopped.get(part)
-        return part in self.lost_elsewhere or bool(own and own.kind == MACHINE_LOSS)
+        injection = self._process_faults.get(part)
+        return part in self.lost_by_scenario or bool(
+            injection and injection.kind == MACHINE_LOSS
+        )
 
-    async def _set_cut(self, part: str, is_cut: bool) -> None:
-        cut = self._cut | {part} if is_cut else self._cut - {part}
+    async def _set_partitioned(self, part: str, is_cut: bool) -> None:
+        cut = self._isolated | {part} if is_cut else self._isolated - {part}
         if self._split is not None:
             await self._split(cut)
         elif self._cgroups is None:
             raise BenchError("links cannot be cut here: that takes root and cgroup2")
         elif is_cut and part not in self._partitions:
             fault = Injection(
-                "partition", (part,), Tool.FILTER, self._control, self._equipment
+                "partition",
+                (part,),
+                InjectionTool.FILTER,
+                self._control,
+                self._equipment,
             )
             await fault.apply()
             self._partitions[part] = fault
         elif not is_cut and part in self._partitions:
             await self._partitions.pop(part).undo()
-        self._cut = cut
+        self._isolated = cut
 
-    def _is_cut(self, ends: tuple[str, str]) -> bool:
-        cut_off = self._cut.intersection(ends)
+    def _is_link_partitioned(self, ends: tuple[str, str]) -> bool:
+        cut_off = self._isolated.intersection(ends)
         if self._split is None:
             return bool(cut_off)
-        return len(cut_off) == 1 and PEOPLE not in ends
+        return len(cut_off) == 1 and CUSTOMERS_ID not in ends
 
-    def _part(self, component: ComponentState) -> dict[str, Any]:
+    def _diagram_entry(self, component: ComponentState) -> dict[str, Any]:
         name = component.name
-        state = STATES.get(component.state, "down")
+        state = DISPLAY_STATES.get(component.state, "down")
         if state == "up":
-            state = "behind" if name in self._standing.behind else state
-            state = "cut" if name in self._cut else state
-        elif state == "frozen" and self.is_lost(name):
+            state = "behind" if name in self._leader_status.behind else state
+            state = "cut" if name in self._isolated else state
+        elif state == "frozen" and self.is_machine_lost(name):
             state = "down"
-        can = () if name in self.lost_elsewhere else CAN.get(state, ())
+        actions = (
+            () if name in self.lost_by_scenario else ACTIONS_BY_STATE.get(state, ())
+        )
         has_cables = self._cgroups is not None or self._split is not None
-        if has_cables and "pause" in can:
-            can = (*can, "cut")
+        if has_cables and "pause" in actions:
+            actions = (*actions, "cut")
         return {
-            **drawn_part(name, component.role, self._descriptor["rung"]),
+            **component_diagram_entry(name, component.role, self._descriptor["rung"]),
             "state": state,
-            "leads": state == "up" and name == self._standing.leader,
-            "busy": self._busy(component),
-            "can": can,
+            "leads": state == "up" and name == self._leader_status.leader,
+            "busy": self._recent_cpu_cores(component),
+            "can": actions,
         }
 
-    def _busy(self, component: ComponentState) -> float:
+    def _recent_cpu_cores(self, component: ComponentState) -> float:
         """Return a component's recent CPU use in cores, capped at 1. The supervisor
         updates the underlying CPU time only every two seconds.
         """
         now_s, used_s = time.monotonic(), component.cpu_seconds
-        then_s, before_s, busy = self._cpu.get(component.name, (now_s, used_s, 0.0))
+        then_s, before_s, busy = self._cpu_samples.get(
+            component.name, (now_s, used_s, 0.0)
+        )
         passed_s = now_s - then_s
         if used_s != before_s or passed_s > IDLE_AFTER_S:
             busy = min(1.0, max(0.0, used_s - before_s) / max(passed_s, 1e-3))
             then_s, before_s = now_s, used_s
-        self._cpu[component.name] = (then_s, before_s, busy)
+        self._cpu_samples[component.name] = (then_s, before_s, busy)
         return round(busy, 3)
 
-    async def _look_up(self, running: Sequence[str]) -> Standing:
-        if self._locate is not None:
-            return Standing(await self._locate(PRIMARY))
+    async def _query_leader_status(self, running: Sequence[str]) -> LeaderStatus:
+        if self._locate_role is not None:
+            return LeaderStatus(await self._locate_role(PRIMARY))
         if self._descriptor["world"] != "chain":
-            return Standing()
+            return LeaderStatus()
         endpoints = self._descriptor["endpoints"]
         urls = {each["component"]: each["url"] for each in endpoints}
         names = [name for name in running if name in urls]
-        asked = await asyncio.gather(*(self._newest_block(urls[n]) for n in names))
-        blocks = {name: b for name, b in zip(names, asked, strict=True) if b}
+        latest_blocks = await asyncio.gather(
+            *(self._newest_block(urls[n]) for n in names)
+        )
+        blocks = {name: b for name, b in zip(names, latest_blocks, strict=True) if b}
         heights = {name: int(block["number"], 16) for name, block in blocks.items()}
         if not heights:
-            return Standing()
+            return LeaderStatus()
         newest = max(heights, key=lambda name: heights[name])
         maker = blocks[newest]["miner"].lower()
         parts = self._descriptor["components"]
@@ -305,17 +323,17 @@ class Observer:
             for part in parts
             if (part.get("address") or "").lower() == maker
         )
-        enough = heights[newest] - BEHIND_BLOCKS
+        enough = heights[newest] - LAGGING_BLOCKS
         behind = frozenset(name for name in heights if heights[name] < enough)
-        return Standing(next(leaders, None), behind)
+        return LeaderStatus(next(leaders, None), behind)
 
     async def _newest_block(self, url: str) -> dict[str, Any]:
         """Return a node's latest block, or an empty dictionary if the request fails."""
         if self._http is None:
-            timeout = aiohttp.ClientTimeout(total=ASK_TIMEOUT_S)
+            timeout = aiohttp.ClientTimeout(total=QUERY_TIMEOUT_S)
             self._http = aiohttp.ClientSession(timeout=timeout)
         try:
-            async with self._http.post(url, json=NEWEST_BLOCK) as answer:
+            async with self._http.post(url, json=LATEST_BLOCK_REQUEST) as answer:
                 return dict((await answer.json())["result"])
         except (aiohttp.ClientError, TimeoutError, ValueError, LookupError, TypeError):
             return {}
@@ -327,27 +345,31 @@ class Observer:
         rate cannot be measured: for Unix sockets, for UDP, and on systems other than
         Linux.
         """
-        leader = self._standing.leader
+        leader = self._leader_status.leader
         databases = [one.name for one in components if one.role == "database"]
-        copies = [{"from": leader, "to": name} for name in databases if name != leader]
-        flows = self._traffic.look({one.name: one.pids for one in components})
+        replication_links = [
+            {"from": leader, "to": name} for name in databases if name != leader
+        ]
+        flows = self._traffic.sample_rates({one.name: one.pids for one in components})
         counted = self._listeners.values() if flows is not None else ()
-        links = [*self._drawing["links"], *(copies if leader else [])]
+        links = [*self._diagram["links"], *(replication_links if leader else [])]
         for link in links:
             ends = link["from"], link["to"]
-            link["cut"] = self._is_cut(ends)
+            link["cut"] = self._is_link_partitioned(ends)
             link["per_s"] = None
             if flows is not None and link["to"] in counted:
                 link["per_s"] = round(flows.get(ends, 0.0), 1)
         return links
 
 
-def listeners_of(descriptor: Mapping[str, Any]) -> dict[Address, str]:
+def listener_names(descriptor: Mapping[str, Any]) -> dict[Address, str]:
     """Map each (host, port) in a deployment's descriptor to the name of the component
     that listens there.
     """
-    found = {link["address"]: link["to"] for link in descriptor["links"]}
+    name_by_address = {link["address"]: link["to"] for link in descriptor["links"]}
     for endpoint in descriptor["endpoints"]:
-        found[urlsplit(endpoint["url"]).netloc] = endpoint["component"]
-    places = ((address.rpartition(":"), name) for address, name in found.items())
-    return {(host, int(port)): name for (host, _, port), name in places}
+        name_by_address[urlsplit(endpoint["url"]).netloc] = endpoint["component"]
+    split_addresses = (
+        (address.rpartition(":"), name) for address, name in name_by_address.items()
+    )
+    return {(host, int(port)): name for (host, _, port), name in split_addresses}

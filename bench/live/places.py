@@ -1,7 +1,7 @@
 """Shows order latency by region on the live page, and partitions regions on request.
 
-    places_now(trial, shoppers, picture)  # the data for `static/map.js`
-    async with breaking_places(trial, injector, show):  # in the benchmark's process
+    region_states(trial, shoppers, picture)  # the data for `static/map.js`
+    async with applying_region_actions(trial, injector, show):  # in the benchmark
         ...
 
 The benchmark's process controls the network links between the emulated regions (sites),
@@ -18,104 +18,120 @@ from typing import Any
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.injector import FaultInjector
-from chandlery.bench.live.failures import Failures
-from chandlery.bench.live.shoppers import NOTICED_S, Shoppers
-from chandlery.bench.results.document import milliseconds
-from chandlery.bench.results.folder import BY_HAND, NOW, PLACES, WHOLE, read_json
+from chandlery.bench.live.failures import BackgroundErrors
+from chandlery.bench.live.shoppers import NOTICEABLE_LATENCY_S, LiveCustomerStats
+from chandlery.bench.results.document import format_milliseconds
+from chandlery.bench.results.folder import (
+    LIVE_STATE_FILE,
+    MANUAL_ACTIONS_FILE,
+    SITES_FILE,
+    TRIAL_FILE,
+    read_json,
+)
 from chandlery.bench.results.samples import NS_PER_S, read_lines
 from chandlery.bench.workload.schedule import shard_of
 
 POLL_S = 0.2
-LATELY_S = 20.0
-NEWEST = 5  # A region's median latency is computed from this many of its latest orders.
-CUT = "partition"
-CLICKS = ("cut", "join")
+LATENCY_WINDOW_S = 20.0
+RECENT_ORDER_COUNT = (
+    5  # A region's median latency is computed from this many of its latest orders.
+)
+PARTITION_KIND = "partition"
+REGION_ACTIONS = ("cut", "join")
 
 
-def places_now(
-    trial: Path, shoppers: Shoppers, picture: dict[str, Any]
+def region_states(
+    trial: Path, shoppers: LiveCustomerStats, picture: dict[str, Any]
 ) -> list[dict[str, Any]]:
     """Return each region with its active fault and its order latency.
 
     This function also modifies `picture`, the data of the deployment's diagram. If a
     region is partitioned, its components are marked there as disconnected.
     """
-    places: list[dict[str, Any]] = read_json(trial / PLACES)
+    regions: list[dict[str, Any]] = read_json(trial / SITES_FILE)
     now: dict[str, Any] = {}
     # The file exists only while the load generator is running.
     with suppress(BenchError):
-        now = read_json(trial / NOW)
+        now = read_json(trial / LIVE_STATE_FILE)
     faults = {place: kind for kind, place in now.get("faults", ())}
-    told = _waits(shoppers, now.get("buying", ()), len(places))
-    for place, wait in zip(places, told, strict=True):
-        place |= {"fault": faults.get(place["name"]), **wait}
-    _cut_off(picture, places)
-    return places
+    latencies = _region_latencies(shoppers, now.get("buying", ()), len(regions))
+    for region, wait in zip(regions, latencies, strict=True):
+        region |= {"fault": faults.get(region["name"]), **wait}
+    _mark_partitioned(picture, regions)
+    return regions
 
 
-def _waits(
-    shoppers: Shoppers, buying: Sequence[tuple[int, int]], count: int
+def _region_latencies(
+    shoppers: LiveCustomerStats, buying: Sequence[tuple[int, int]], count: int
 ) -> Iterator[dict[str, Any]]:
     """Yield the order latency to display for each region.
 
     Normally the value is the median latency of the region's latest orders. A pending
     order may already have waited longer than that median. Its waiting time is then
-    shown instead, provided that the wait is at least `NOTICED_S` seconds.
+    shown instead, provided that the wait is at least `NOTICEABLE_LATENCY_S` seconds.
     """
     got_s: list[list[float]] = [[] for _ in range(count)]
-    for one in shoppers.orders_since(shoppers.now_s - LATELY_S):
+    for one in shoppers.orders_since(shoppers.now_s - LATENCY_WINDOW_S):
         if one.is_served:
-            got_s[shard_of(one.customer, count)].append(one.wait_s)
+            got_s[shard_of(one.customer, count)].append(one.latency_s)
     waits_s = [0.0] * count
     for customer, since_ns in buying:
-        here = shard_of(customer, count)
-        waits_s[here] = max(waits_s[here], shoppers.now_s - since_ns / NS_PER_S)
+        site = shard_of(customer, count)
+        waits_s[site] = max(waits_s[site], shoppers.now_s - since_ns / NS_PER_S)
     for newest_s, wait_s in zip(got_s, waits_s, strict=True):
-        usual_s = median(newest_s[:NEWEST]) if newest_s else None
-        is_late = wait_s >= max(NOTICED_S, usual_s or 0.0)
+        usual_s = median(newest_s[:RECENT_ORDER_COUNT]) if newest_s else None
+        is_late = wait_s >= max(NOTICEABLE_LATENCY_S, usual_s or 0.0)
         shown_ms = 1_000 * round(wait_s) if is_late else usual_s and 1_000 * usual_s
-        said = "no order" if shown_ms is None else milliseconds(round(shown_ms))
-        yield {"said": said, "late": is_late}
+        label = "no order" if shown_ms is None else format_milliseconds(round(shown_ms))
+        yield {"said": label, "late": is_late}
 
 
-def _cut_off(picture: dict[str, Any], places: Sequence[dict[str, Any]]) -> None:
+def _mark_partitioned(
+    picture: dict[str, Any], regions: Sequence[dict[str, Any]]
+) -> None:
     """Update the deployment's diagram to show the partitioned regions.
 
     Each component in a partitioned region is marked as disconnected. So is each link
     between that region and another region.
     """
-    at = {part["id"]: place["name"] for place in places for part in place["holds"]}
-    dark = {place["name"] for place in places if place["fault"] == CUT}
+    at = {part["id"]: place["name"] for place in regions for part in place["holds"]}
+    partitioned = {
+        place["name"] for place in regions if place["fault"] == PARTITION_KIND
+    }
     for part in picture["parts"]:
-        if at.get(part["id"]) in dark and part["state"] in ("up", "behind"):
+        if at.get(part["id"]) in partitioned and part["state"] in ("up", "behind"):
             part |= {"state": "cut", "leads": False, "can": ()}
     for link in picture["links"]:
         ends = {at.get(link["from"]), at.get(link["to"])}
-        link["cut"] |= len(ends) > 1 and not dark.isdisjoint(ends)
+        link["cut"] |= len(ends) > 1 and not partitioned.isdisjoint(ends)
 
 
-def check_click(trial: Path, place: str, action: str) -> None:
+def check_region_action(trial: Path, place: str, action: str) -> None:
     """Raise BenchError if the user cannot partition ("cut") or reconnect ("join") this
     region now.
     """
-    if action not in CLICKS:
-        raise BenchError(f"{place} is a site: it accepts only {' or '.join(CLICKS)}")
-    if (trial / WHOLE).exists():
+    if action not in REGION_ACTIONS:
+        raise BenchError(
+            f"{place} is a site: it accepts only {' or '.join(REGION_ACTIONS)}"
+        )
+    if (trial / TRIAL_FILE).exists():
         raise BenchError(f"{place} has no load at the moment")
-    if action == "join" and place not in _cut_by_hand(trial):
+    if action == "join" and place not in _manually_partitioned(trial):
         raise BenchError(f"the scenario has broken {place}, and will repair it")
 
 
-def _cut_by_hand(trial: Path) -> set[str]:
+def _manually_partitioned(trial: Path) -> set[str]:
     """Return the components and regions that are currently disconnected because the
     user clicked on them in the live page.
     """
-    last = {line["part"]: line["action"] for line in read_lines(trial / BY_HAND)}
+    last = {
+        line["part"]: line["action"] for line in read_lines(trial / MANUAL_ACTIONS_FILE)
+    }
     return {part for part, action in last.items() if action == "cut"}
 
 
 @asynccontextmanager
-async def breaking_places(
+async def applying_region_actions(
     trial: Path, injector: Callable[[], FaultInjector], show: Callable[[], None]
 ) -> AsyncIterator[None]:
     """Apply the user's requests from the live page to partition or reconnect regions.
@@ -123,31 +139,31 @@ async def breaking_places(
     The callback `show` is called after each change. All partitions are healed when the
     `with` block ends.
     """
-    following = asyncio.create_task(_follow(trial, injector, show))
-    Failures(trial).watch(following, "Cutting off a site")
+    poll_task = asyncio.create_task(_poll_region_actions(trial, injector, show))
+    BackgroundErrors(trial).watch_task(poll_task, "Cutting off a site")
     try:
         yield
     finally:
-        following.cancel()
-        await asyncio.wait({following})
+        poll_task.cancel()
+        await asyncio.wait({poll_task})
 
 
-async def _follow(
+async def _poll_region_actions(
     trial: Path, injector: Callable[[], FaultInjector], show: Callable[[], None]
 ) -> None:
-    places = {place["name"] for place in read_json(trial / PLACES)}
+    regions = {place["name"] for place in read_json(trial / SITES_FILE)}
     cut: dict[str, FaultInjector] = {}
-    shown: set[str] = set()
+    shown_regions: set[str] = set()
     try:
         while True:
-            wanted = _cut_by_hand(trial) & places
-            for place in wanted - cut.keys():
-                cut[place] = injector()
-                await cut[place].begin(CUT, place)
-            for place in cut.keys() - wanted:
-                await cut.pop(place).undo()
-            if cut.keys() != shown:
-                shown = {*cut}
+            requested = _manually_partitioned(trial) & regions
+            for region in requested - cut.keys():
+                cut[region] = injector()
+                await cut[region].begin(PARTITION_KIND, region)
+            for region in cut.keys() - requested:
+                await cut.pop(region).undo()
+            if cut.keys() != shown_regions:
+                shown_regions = {*cut}
                 show()
             await asyncio.sleep(POLL_S)
     finally:

@@ -1,8 +1,8 @@
 """Starts objects ("actors") on Dask workers, and notices when either side is lost.
 
-    async with connected("tls://host:8786") as actors:
+    async with connect_scheduler("tls://host:8786") as actors:
         remote = await actors.start(LoadWorker, worker_address, "host2")
-        async with actors.watched():    # raises WorkerLost
+        async with actors.cancel_on_worker_loss():    # raises WorkerLost
             await remote.hello()
 
 If the benchmark is killed or loses its connection, the scheduler releases its actors.
@@ -19,12 +19,12 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from importlib.metadata import version
 from typing import Any, TypeVar, cast
 
-from chandlery.bench.errors import BenchError, Exit
-from chandlery.common.installed import how_to_get_extras
-from chandlery.common.showing import shown_text
+from chandlery.bench.errors import BenchError, ExitCode
+from chandlery.common.installed import extras_install_hint
+from chandlery.common.showing import redact_urls_in_text
 
 CONNECT_TIMEOUT_S = 30
-SILENCE_S = 30.0
+PING_TIMEOUT_S = 30.0
 """A worker that does not answer a ping for this many seconds counts as lost."""
 CLOSE_TIMEOUT_S = 60.0
 WATCH_PERIOD_S = 1.0
@@ -70,7 +70,7 @@ class RemoteWorker:
         self._actor = actor
         self.name = name
         self.is_lost = False
-        self.silence_s = 0.0
+        self.longest_silence_s = 0.0
         """The longest wait for an answer to a ping, since this field was last reset."""
 
     def __getattr__(self, method: str) -> Any:
@@ -90,8 +90,8 @@ class RemoteWorker:
         try:
             # Count polls instead of using a deadline, so that a long computation in
             # this process is not mistaken for a silent worker.
-            for polls in range(int(SILENCE_S / POLL_S)):
-                self.silence_s = max(self.silence_s, polls * POLL_S)
+            for polls in range(int(PING_TIMEOUT_S / POLL_S)):
+                self.longest_silence_s = max(self.longest_silence_s, polls * POLL_S)
                 await asyncio.wait([answer], timeout=POLL_S)
                 if answer.done() or self._is_dropped():
                     break
@@ -108,14 +108,14 @@ class RemoteWorker:
             return True
 
 
-class Actors:
+class ActorGroup:
     """A connection to a scheduler, and the actors that were started through it."""
 
     def __init__(self, client: Any) -> None:
         self.client = client
         self._members: list[RemoteWorker] = []
 
-    async def workers(self, count: int = 1) -> dict[str, dict[str, Any]]:
+    async def wait_for_workers(self, count: int = 1) -> dict[str, dict[str, Any]]:
         """Wait for `count` workers. Return the scheduler's description of all workers,
         sorted by address.
         """
@@ -149,7 +149,7 @@ class Actors:
         return cast("A", member)
 
     @property
-    def loss(self) -> WorkerLost | None:
+    def lost_worker_error(self) -> WorkerLost | None:
         """An error that names the workers known to be lost, or None."""
         names = dict.fromkeys(one.name for one in self._members if one.is_lost)
         if not names:
@@ -157,23 +157,23 @@ class Actors:
         text = f"lost the Dask worker of {', '.join(names)}"
         if len(names) > 1 and all(one.is_lost for one in self._members):
             text = "lost the Dask scheduler, or all of its workers"
-        return WorkerLost(text, Exit.INVALID_MEASUREMENT)
+        return WorkerLost(text, ExitCode.INVALID_MEASUREMENT)
 
     def take_silence_s(self) -> float:
         """Return the longest time for which a worker was silent since the last call."""
-        longest_s = max((one.silence_s for one in self._members), default=0.0)
+        longest_s = max((one.longest_silence_s for one in self._members), default=0.0)
         for member in self._members:
-            member.silence_s = 0.0
+            member.longest_silence_s = 0.0
         return longest_s
 
-    async def check(self) -> None:
+    async def check_alive(self) -> None:
         """Ping all actors, and raise WorkerLost unless all of them answer."""
         await asyncio.gather(*(member.ping() for member in self._members))
-        if (loss := self.loss) is not None:
+        if (loss := self.lost_worker_error) is not None:
             raise loss
 
     @asynccontextmanager
-    async def watched(self) -> AsyncIterator[None]:
+    async def cancel_on_worker_loss(self) -> AsyncIterator[None]:
         """Cancel the `with` block and raise WorkerLost if a worker is lost."""
         body = asyncio.current_task()
         assert body is not None
@@ -181,7 +181,7 @@ class Actors:
         async def watch() -> None:
             try:
                 while True:
-                    await self.check()
+                    await self.check_alive()
                     await asyncio.sleep(WATCH_PERIOD_S)
             except WorkerLost:
                 body.cancel()
@@ -190,7 +190,7 @@ class Actors:
         try:
             yield
         except asyncio.CancelledError:
-            if watcher.done() and (loss := self.loss) is not None:
+            if watcher.done() and (loss := self.lost_worker_error) is not None:
                 body.uncancel()
                 raise loss from None
             raise
@@ -206,7 +206,9 @@ class Actors:
 
 
 @asynccontextmanager
-async def connected(address: str, direct: bool = False) -> AsyncIterator[Actors]:
+async def connect_scheduler(
+    address: str, direct: bool = False
+) -> AsyncIterator[ActorGroup]:
     """Connect to a scheduler. With `direct`, calls go straight to its workers.
 
     TLS certificates come from Dask's own configuration.
@@ -222,12 +224,12 @@ async def connected(address: str, direct: bool = False) -> AsyncIterator[Actors]
             )
         except (OSError, ValueError, TypeError, RuntimeError) as error:
             raise BenchError(
-                shown_text(f"no scheduler answers at {address} ({error})")
+                redact_urls_in_text(f"no scheduler answers at {address} ({error})")
                 + "; start one with 'dask scheduler', and its workers with 'dask "
                 "worker ADDRESS'. For TLS, see docs/cluster.md"
             ) from None
         stack.push_async_callback(client.close)
-        actors = Actors(client)
+        actors = ActorGroup(client)
         stack.push_async_callback(actors.close)
         yield actors
 
@@ -239,6 +241,6 @@ def import_distributed() -> Any:
     except ImportError:
         raise BenchError(
             "load from several processes or machines needs dask.distributed: "
-            + how_to_get_extras("bench-dask")
+            + extras_install_hint("bench-dask")
         ) from None
     return distributed

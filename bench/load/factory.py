@@ -5,13 +5,13 @@ from typing import TYPE_CHECKING
 
 from chandlery.bench.clients.interface import Adapter
 from chandlery.bench.clients.service import ServiceClient
-from chandlery.bench.errors import BenchError, reading
+from chandlery.bench.errors import BenchError, converting_read_errors
 from chandlery.bench.harness.service import ServiceWorkloadAdapter
 from chandlery.bench.results.descriptor import FOLLOWER, Descriptor
 from chandlery.bench.shop.factory import shop_adapter
 from chandlery.bench.workload.scenario import CLIENTS
 from chandlery.common.documents import read_json
-from chandlery.common.processes.placement import ACCESS_HEADER
+from chandlery.common.processes.placement import ACCESS_KEY_HEADER
 
 if TYPE_CHECKING:
     from chandlery.bench.harness.loading import WorkloadFile
@@ -27,7 +27,8 @@ def make_adapter(
     """Return an unopened adapter for a user's workload, or by default for the shop.
 
     `folder` holds the clients' credentials and funded accounts, and `client` names the
-    HTTP transport. With `asks_first`, all customers use the first (nearest) endpoint.
+    HTTP transport. With `asks_first`, all customers use the first (nearest)
+    endpoint.
     """
     if workload is None:
         return shop_adapter(descriptor, folder, client, asks_first)
@@ -35,10 +36,12 @@ def make_adapter(
         return _chain_adapter(descriptor, folder, client, asks_first, workload)
     if workload.service is None:
         raise BenchError(f"{workload.source.path.name} defines no ServiceWorkload")
-    own = workload.service()
-    headers = {**own.headers, **_access_headers(folder)}
-    service = ServiceClient(descriptor, client, headers, asks_first, own.health_path)
-    return ServiceWorkloadAdapter(own, service, workload.code)
+    service_workload = workload.service()
+    headers = {**service_workload.headers, **_access_headers(folder)}
+    service = ServiceClient(
+        descriptor, client, headers, asks_first, service_workload.health_path
+    )
+    return ServiceWorkloadAdapter(service_workload, service, workload.code)
 
 
 def _chain_adapter(
@@ -75,6 +78,6 @@ def _access_headers(folder: Path) -> dict[str, str]:
     """Return the header without which the proxies of a cluster refuse requests."""
     if not (folder / "admin.json").is_file():
         return {}
-    with reading():
+    with converting_read_errors():
         key = read_json(folder / "admin.json").get("access_key")
-    return {ACCESS_HEADER: str(key)} if key else {}
+    return {ACCESS_KEY_HEADER: str(key)} if key else {}

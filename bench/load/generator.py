@@ -7,7 +7,7 @@ so a stall affects every customer who arrived during it. A customer gives up aft
 effect. Retries reuse the idempotency key and follow the scenario's retry settings.
 
 The generator never slows its arrivals for a slow target. It drops sessions only when it
-exceeds SESSIONS_UNDER_WAY_MAX or CORE_SHARE_MAX, and reports how many it dropped. A
+exceeds ACTIVE_SESSIONS_MAX or CORE_SHARE_MAX, and reports how many it dropped. A
 task that wakes every few milliseconds measures stalls of the generator's event loop
 ("lag").
 
@@ -45,7 +45,12 @@ from typing import Any
 
 from chandlery.bench.analysis.statistics import rank_quantile_ms
 from chandlery.bench.clients.http import HttpClient
-from chandlery.bench.clients.interface import Adapter, Answer, Operation, Progress
+from chandlery.bench.clients.interface import (
+    Adapter,
+    AttemptResult,
+    Operation,
+    ProgressCallback,
+)
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import (
     INTERRUPTED,
@@ -58,7 +63,7 @@ from chandlery.bench.results.samples import (
 )
 from chandlery.bench.workload.scenario import RetryRule, Scenario
 from chandlery.bench.workload.schedule import Session
-from chandlery.common.installed import PYTHON_MODULE
+from chandlery.common.installed import RUN_MODULE_COMMAND
 
 CLOCK_MONOTONIC = 1
 TFD_NONBLOCK = os.O_NONBLOCK
@@ -68,27 +73,27 @@ ITIMERSPEC = struct.Struct("@4l")  # struct itimerspec: interval and expiry
 # Minimum timer delay in seconds; uvloop rounds shorter delays down to zero.
 TIMER_STEP_S = 0.001
 
-COLLECTIONS = 500, 1, 2_000
+GC_THRESHOLDS = 500, 1, 2_000
 """Garbage collector thresholds that collect young objects in small batches and run a
 full collection only after minutes.
 """
 
-SLICE_NS = 100_000
+TIME_SLICE_NS = 100_000
 SYSCALL_SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}
-ATTRIBUTES = struct.Struct("=IIQiIQQQ")  # the first version of struct sched_attr
+SCHED_ATTR = struct.Struct("=IIQiIQQQ")  # the first version of struct sched_attr
 
-REAL_TIME = "real-time round robin"
-SHORT_SLICE = "short slice"
-USUAL = "as any process"
+REAL_TIME_POLICY = "real-time round robin"
+SHORT_SLICE_POLICY = "short slice"
+DEFAULT_POLICY = "as any process"
 
 
 class PreciseTimer:
     """A high-resolution timer on the monotonic clock, for one event loop."""
 
     def __init__(self) -> None:
-        self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
-        self._order = count()
-        self._file: int | None = None
+        self._sleepers: list[tuple[int, int, asyncio.Future[None]]] = []
+        self._sequence = count()
+        self._timer_fd: int | None = None
         self._libc = (
             ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
         )
@@ -100,35 +105,35 @@ class PreciseTimer:
         file = self._libc.timerfd_create(CLOCK_MONOTONIC, TFD_NONBLOCK | TFD_CLOEXEC)
         if file < 0:
             return
-        self._file = file
-        asyncio.get_running_loop().add_reader(file, self._fired)
+        self._timer_fd = file
+        asyncio.get_running_loop().add_reader(file, self._on_expired)
 
     def close(self) -> None:
         """Close the kernel timer. Call this only when no task is sleeping on it."""
-        if self._file is not None:
-            asyncio.get_running_loop().remove_reader(self._file)
-            os.close(self._file)
-            self._file = None
+        if self._timer_fd is not None:
+            asyncio.get_running_loop().remove_reader(self._timer_fd)
+            os.close(self._timer_fd)
+            self._timer_fd = None
 
     async def sleep_until(self, moment_ns: int) -> None:
         """Return at or just after this value of time.monotonic_ns()."""
         while (ahead_ns := moment_ns - time.monotonic_ns()) > 0:
-            if self._file is None:
+            if self._timer_fd is None:
                 await asyncio.sleep(ahead_ns / NS_PER_S)
                 continue
             future = asyncio.get_running_loop().create_future()
-            heapq.heappush(self._waiting, (moment_ns, next(self._order), future))
-            if self._waiting[0][2] is future:
+            heapq.heappush(self._sleepers, (moment_ns, next(self._sequence), future))
+            if self._sleepers[0][2] is future:
                 self._arm(moment_ns)
             await future
 
-    def _fired(self) -> None:
+    def _on_expired(self) -> None:
         now_ns = time.monotonic_ns()
-        while self._waiting and self._waiting[0][0] <= now_ns:
-            _, _, future = heapq.heappop(self._waiting)
+        while self._sleepers and self._sleepers[0][0] <= now_ns:
+            _, _, future = heapq.heappop(self._sleepers)
             if not future.done():  # Skip the future of a sleep that was cancelled.
                 future.set_result(None)
-        self._arm(self._waiting[0][0] if self._waiting else 0)
+        self._arm(self._sleepers[0][0] if self._sleepers else 0)
 
     def _arm(self, moment_ns: int) -> None:
         """Set the timer to expire at `moment_ns`, or disarm it with 0. Setting the
@@ -137,34 +142,34 @@ class PreciseTimer:
         """
         assert self._libc is not None
         spec = ITIMERSPEC.pack(0, 0, *divmod(moment_ns, NS_PER_S))
-        self._libc.timerfd_settime(self._file, TFD_TIMER_ABSTIME, spec, None)
+        self._libc.timerfd_settime(self._timer_fd, TFD_TIMER_ABSTIME, spec, None)
 
 
-class Deadlines:
+class DeadlineQueue:
     """A replacement for `asyncio.timeout` that serves all tasks with one loop timer.
 
     A timer per task would take a tenth of the generator's CPU time.
 
-        with deadlines.within(4.0):  # raises TimeoutError
+        with deadlines.timeout(4.0):  # raises TimeoutError
             await answer
     """
 
     def __init__(self) -> None:
-        self._due: list[tuple[float, int, _Deadline]] = []
-        self._order = count()
+        self._deadlines: list[tuple[float, int, _Deadline]] = []
+        self._sequence = count()
         self._timer: asyncio.TimerHandle | None = None
-        self._armed_s = math.inf
+        self._armed_for_s = math.inf
 
-    def within(self, timeout_s: float) -> "_Deadline":
+    def timeout(self, timeout_s: float) -> "_Deadline":
         """Return a context manager that times out the current task."""
         deadline, due_s = _Deadline(), time.monotonic() + timeout_s
         # Each call also removes up to two obsolete deadlines from the heap. Cleaning up
         # in small steps avoids long pauses.
         for _ in range(2):
-            if self._due and self._due[0][2].task is None:
-                heapq.heappop(self._due)
-        heapq.heappush(self._due, (due_s, next(self._order), deadline))
-        if due_s < self._armed_s:
+            if self._deadlines and self._deadlines[0][2].task is None:
+                heapq.heappop(self._deadlines)
+        heapq.heappush(self._deadlines, (due_s, next(self._sequence), deadline))
+        if due_s < self._armed_for_s:
             self._arm(due_s)
         return deadline
 
@@ -172,21 +177,21 @@ class Deadlines:
         """Stop the timer."""
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._armed_s = None, math.inf
+        self._timer, self._armed_for_s = None, math.inf
 
     def _arm(self, due_s: float) -> None:
         self.close()
         wait_s = max(TIMER_STEP_S, due_s - time.monotonic())
-        self._timer = asyncio.get_running_loop().call_later(wait_s, self._fired)
-        self._armed_s = due_s
+        self._timer = asyncio.get_running_loop().call_later(wait_s, self._on_expired)
+        self._armed_for_s = due_s
 
-    def _fired(self) -> None:
+    def _on_expired(self) -> None:
         self.close()
         now_s = time.monotonic()
-        while self._due and self._due[0][0] <= now_s:
-            heapq.heappop(self._due)[2].expire()
-        if self._due:
-            self._arm(self._due[0][0])
+        while self._deadlines and self._deadlines[0][0] <= now_s:
+            heapq.heappop(self._deadlines)[2].expire()
+        if self._deadlines:
+            self._arm(self._deadlines[0][0])
 
 
 class _Deadline:
@@ -214,7 +219,7 @@ class _Deadline:
 
 
 @dataclass(frozen=True, slots=True)
-class Clock:
+class LoadClock:
     """A clock that counts from the start of the load. `start_ns` is that start on the
     monotonic clock, and `wall_s` is the same moment in Unix time.
     """
@@ -224,7 +229,7 @@ class Clock:
     timer: PreciseTimer
 
     @classmethod
-    def starting_in(cls, delay_s: float, timer: PreciseTimer) -> "Clock":
+    def starting_in(cls, delay_s: float, timer: PreciseTimer) -> "LoadClock":
         """Return a clock that starts `delay_s` seconds from now."""
         # Collect garbage now, so that it does not delay the start of the load.
         gc.collect()
@@ -241,66 +246,66 @@ class Clock:
 
 
 @contextmanager
-def scheduling_policy() -> Iterator[str]:
+def low_latency_scheduling() -> Iterator[str]:
     """Give this thread the lowest-latency CPU scheduling policy that the system allows,
     for the duration of the `with` block. Yields the policy's name.
     """
     if sys.platform != "linux":
-        yield USUAL
+        yield DEFAULT_POLICY
         return
-    usual, parameters = os.sched_getscheduler(0), os.sched_getparam(0)
-    name = USUAL
+    previous_policy, parameters = os.sched_getscheduler(0), os.sched_getparam(0)
+    name = DEFAULT_POLICY
     try:
         # SCHED_RESET_ON_FORK keeps child processes from inheriting the real-time
         # policy.
         policy = os.SCHED_RR | os.SCHED_RESET_ON_FORK
         os.sched_setscheduler(0, policy, os.sched_param(1))
-        name = REAL_TIME
+        name = REAL_TIME_POLICY
     except OSError:
-        if set_slice(SLICE_NS):
-            name = SHORT_SLICE
+        if set_time_slice(TIME_SLICE_NS):
+            name = SHORT_SLICE_POLICY
     try:
         yield name
     finally:
-        if name == REAL_TIME:
+        if name == REAL_TIME_POLICY:
             with suppress(OSError):
-                os.sched_setscheduler(0, usual, parameters)
-        elif name == SHORT_SLICE:
-            set_slice(0)
+                os.sched_setscheduler(0, previous_policy, parameters)
+        elif name == SHORT_SLICE_POLICY:
+            set_time_slice(0)
 
 
 @contextmanager
-def short_collections() -> Iterator[None]:
+def short_gc_pauses() -> Iterator[None]:
     """Keep garbage collection pauses short during the load.
 
     Existing objects are excluded from collection with `gc.freeze`, and the thresholds
     are changed. With Python's default thresholds, a load of 700 sessions/s has pauses
     of 8 ms twice a second, and occasionally 40 ms. Such pauses make a trial invalid.
     """
-    usual = gc.get_threshold()
+    thresholds = gc.get_threshold()
     gc.freeze()
-    gc.set_threshold(*COLLECTIONS)
+    gc.set_threshold(*GC_THRESHOLDS)
     try:
         yield
     finally:
-        gc.set_threshold(*usual)
+        gc.set_threshold(*thresholds)
         gc.unfreeze()
 
 
-def set_slice(slice_ns: int) -> bool:
+def set_time_slice(slice_ns: int) -> bool:
     """Request a scheduler time slice; 0 restores the system's default."""
     number = SYSCALL_SCHED_SETATTR.get(platform.machine())
     if number is None:
         return False
     nice = os.getpriority(os.PRIO_PROCESS, 0)
-    attributes = ATTRIBUTES.pack(
-        ATTRIBUTES.size, os.SCHED_OTHER, 0, nice, 0, slice_ns, 0, 0
+    attributes = SCHED_ATTR.pack(
+        SCHED_ATTR.size, os.SCHED_OTHER, 0, nice, 0, slice_ns, 0, 0
     )
     libc = ctypes.CDLL(None, use_errno=True)
     return int(libc.syscall(number, 0, attributes, 0)) == 0
 
 
-def new_loop() -> asyncio.AbstractEventLoop:
+def new_event_loop() -> asyncio.AbstractEventLoop:
     """Return a new event loop, from uvloop if it is installed."""
     try:
         import uvloop
@@ -309,7 +314,7 @@ def new_loop() -> asyncio.AbstractEventLoop:
     return uvloop.new_event_loop()
 
 
-SESSIONS_UNDER_WAY_MAX = 20_000
+ACTIVE_SESSIONS_MAX = 20_000
 CORE_SHARE_MAX = 0.85
 CORE_BURST_S = 0.05
 """CPU seconds that the load generator may use in a burst, beyond its steady allowance
@@ -321,12 +326,12 @@ responses too late, and even a healthy target would seem to time out.
 The limit does not apply after a fault. Retries against a failed server can saturate any
 core, and dropping sessions would understate the fault's impact.
 """
-TICK_MS = 10.0  # the interval between samples of the event loop's lag
-CUT_SHORT = Answer(Outcome.UNKNOWN, error=INTERRUPTED)
+LAG_SAMPLE_INTERVAL_MS = 10.0  # the interval between samples of the event loop's lag
+INTERRUPTED_RESULT = AttemptResult(Outcome.UNKNOWN, error=INTERRUPTED)
 
 
 @dataclass(frozen=True, slots=True)
-class LoadFacts:
+class GeneratorStats:
     """The generator's statistics: sessions started and dropped, and its own CPU
     seconds."""
 
@@ -337,7 +342,7 @@ class LoadFacts:
 
 
 @dataclass(slots=True)
-class Counts:
+class OperationCounts:
     """Running counts of completed operations, unsuccessful operations, and orders that
     missed the SLO.
     """
@@ -353,12 +358,12 @@ class LoadReport:
     the trial, and extra data that the clients collected.
     """
 
-    load: LoadFacts
+    load: GeneratorStats
     facts: dict[str, Any]
     observations: list[dict[str, Any]] = field(default_factory=list)
 
 
-class Generator:
+class LoadGenerator:
     """A load generator that runs in this process."""
 
     start_delay_s = 0.5
@@ -373,51 +378,51 @@ class Generator:
         """Prepare to run the client sessions in `visits`. The callback `comes` is
         called when each session is due, and returns False to skip that session.
         """
-        self._comes = comes
+        self._should_run = comes
         self._scenario = scenario
         self._adapter = adapter
-        self._visits = visits
-        self._clock: Clock
+        self._sessions = visits
+        self._clock: LoadClock
         self._history: LineWriter
-        self._under_way: set[asyncio.Task[None]] = set()
-        self._closed = False
-        self._last_step_ns = self._last_answer_ns = sys.maxsize
+        self._active_sessions: set[asyncio.Task[None]] = set()
+        self._arrivals_stopped = False
+        self._last_step_ns = self._last_response_ns = sys.maxsize
         if scenario.ends_with_load:
-            self._end_at(int(scenario.phases.load_s * NS_PER_S))
-        self._deadlines = Deadlines()
+            self._set_end_time(int(scenario.phases.load_s * NS_PER_S))
+        self._deadlines = DeadlineQueue()
         self._least_excess_s = math.inf
-        self.counts = Counts()
+        self.counts = OperationCounts()
         self.waiting: dict[int, tuple[Operation, int]] = {}
         """Each session's unanswered operation, with the time when it was first sent."""
 
-    async def provision(self, progress: Progress) -> dict[str, float]:
+    async def provision(self, progress: ProgressCallback) -> dict[str, float]:
         """Create the customers' accounts, and return statistics about that work."""
         customers = self._scenario.customers
-        return await self._adapter.provision(self._visits, customers, progress)
+        return await self._adapter.provision(self._sessions, customers, progress)
 
     def stop_arrivals(self) -> None:
         """Stop new arrivals, and let the sessions in progress finish."""
-        self._closed = True
+        self._arrivals_stopped = True
         if self._scenario.ends_with_load:
-            self._end_at(min(self._last_step_ns, self._clock.now_ns()))
+            self._set_end_time(min(self._last_step_ns, self._clock.now_ns()))
 
-    def _end_at(self, end_ns: int) -> None:
+    def _set_end_time(self, end_ns: int) -> None:
         """Stop starting new operations at `end_ns`.
 
         Operations in progress then get twice the SLO's latency limit to finish. A later
         response would miss the SLO anyway.
         """
         slo_ns = int(self._scenario.objective.order_latency_ms * NS_PER_MS)
-        self._last_step_ns, self._last_answer_ns = end_ns, end_ns + 2 * slo_ns
+        self._last_step_ns, self._last_response_ns = end_ns, end_ns + 2 * slo_ns
 
     async def run(
-        self, clock: Clock, history: LineWriter, lag: LineWriter
+        self, clock: LoadClock, history: LineWriter, lag: LineWriter
     ) -> LoadReport:
         """Run every session to its end, beginning at the clock's start."""
         self._clock, self._history = clock, history
-        watch = asyncio.create_task(watch_lag(clock, lag))
+        watch = asyncio.create_task(monitor_loop_lag(clock, lag))
         try:
-            with short_collections(), scheduling_policy() as scheduling:
+            with short_gc_pauses(), low_latency_scheduling() as scheduling:
                 facts = await self._run()
         finally:
             self._deadlines.close()
@@ -429,44 +434,44 @@ class Generator:
     async def finish(self) -> None:
         """Do nothing. The caller created the client adapter and must close it."""
 
-    async def _run(self) -> LoadFacts:
-        begun = dropped = 0
+    async def _run(self) -> GeneratorStats:
+        started = dropped = 0
         await self._clock.sleep_until(0)
         cpu_ns, wall_ns = time.process_time_ns(), self._clock.now_ns()
         try:
             async with asyncio.TaskGroup() as group:
-                for session in self._visits:
+                for session in self._sessions:
                     await self._clock.sleep_until(int(session.start_s * NS_PER_S))
-                    if self._closed:
+                    if self._arrivals_stopped:
                         break
-                    if not self._comes():
+                    if not self._should_run():
                         continue
-                    begun += 1
-                    if not self._has_room(session.start_s):
+                    started += 1
+                    if not self._has_capacity(session.start_s):
                         dropped += 1
                         continue
-                    task = group.create_task(self._visit(session))
-                    self._under_way.add(task)
-                    task.add_done_callback(self._under_way.discard)
+                    task = group.create_task(self._run_session(session))
+                    self._active_sessions.add(task)
+                    task.add_done_callback(self._active_sessions.discard)
         except BaseExceptionGroup as group_error:
             raise group_error.exceptions[0] from None
-        return LoadFacts(
-            begun - dropped,
+        return GeneratorStats(
+            started - dropped,
             dropped,
             (time.process_time_ns() - cpu_ns) / NS_PER_S,
             (self._clock.now_ns() - wall_ns) / NS_PER_S,
         )
 
-    def _has_room(self, at_s: float) -> bool:
+    def _has_capacity(self, at_s: float) -> bool:
         """Return whether this process has the capacity for one more session."""
         excess_s = time.thread_time() - CORE_SHARE_MAX * time.monotonic()
         self._least_excess_s = min(self._least_excess_s, excess_s)
         is_overdrawn = excess_s > self._least_excess_s + CORE_BURST_S
         if self._scenario.faults and at_s >= self._scenario.phases.fault_at_s:
             is_overdrawn = False
-        return not is_overdrawn and len(self._under_way) < SESSIONS_UNDER_WAY_MAX
+        return not is_overdrawn and len(self._active_sessions) < ACTIVE_SESSIONS_MAX
 
-    async def _visit(self, session: Session) -> None:
+    async def _run_session(self, session: Session) -> None:
         """Run one client session, pausing for a think time between its steps."""
         intended_ns = int(session.start_s * NS_PER_S)
         order: str | None = None
@@ -478,17 +483,17 @@ class Generator:
                 await self._clock.sleep_until(intended_ns)
             operation = Operation(session, position, step, order)
             self.waiting[session.number] = operation, self._clock.now_ns()
-            record = await self._operate(operation, intended_ns)
+            record = await self._run_operation(operation, intended_ns)
             del self.waiting[session.number]
             self._history.record(record)
             self.counts.done += 1
-            self.counts.late += self._is_late(record)
+            self.counts.late += self._has_missed_slo(record)
             order = record.order or order
             if record.outcome != Outcome.OK:
                 self.counts.unserved += 1
                 return
 
-    def _is_late(self, record: Record) -> bool:
+    def _has_missed_slo(self, record: Record) -> bool:
         """Return whether `record` is a counted operation that missed the SLO, ignoring
         the warm-up.
         """
@@ -500,42 +505,44 @@ class Generator:
         is_served = record.outcome == Outcome.OK
         return not scenario.objective.is_met(is_served, record.latency_ns)
 
-    async def _operate(self, operation: Operation, intended_ns: int) -> Record:
+    async def _run_operation(self, operation: Operation, intended_ns: int) -> Record:
         """Attempt an operation until it succeeds or the customer gives up."""
         patience_ns = intended_ns + int(self._scenario.patience_ms * NS_PER_MS)
-        patience_ns = min(patience_ns, self._last_answer_ns)
+        patience_ns = min(patience_ns, self._last_response_ns)
         attempts: list[Attempt] = []
-        sent_ns, answer = intended_ns, CUT_SHORT
+        sent_ns, answer = intended_ns, INTERRUPTED_RESULT
         try:
             while True:
-                sent_ns, answer = self._clock.now_ns(), CUT_SHORT
+                sent_ns, answer = self._clock.now_ns(), INTERRUPTED_RESULT
                 answer = await self._attempt(operation, patience_ns - sent_ns)
-                attempts.append(_attempt(sent_ns, self._ended_ns(answer), answer))
-                if not await self._may_retry(operation, answer, patience_ns):
+                attempts.append(
+                    _attempt_record(sent_ns, self._ended_ns(answer), answer)
+                )
+                if not await self._back_off_for_retry(operation, answer, patience_ns):
                     break
         except asyncio.CancelledError:
             # The run is being stopped. Record the request in flight with an unknown
             # outcome, because it may have had an effect.
-            if answer is CUT_SHORT:
-                attempts.append(_attempt(sent_ns, self._clock.now_ns(), answer))
+            if answer is INTERRUPTED_RESULT:
+                attempts.append(_attempt_record(sent_ns, self._clock.now_ns(), answer))
             self._history.record(
-                self._record(operation, CUT_SHORT, attempts, intended_ns)
+                self._build_record(operation, INTERRUPTED_RESULT, attempts, intended_ns)
             )
             raise
-        return self._record(operation, answer, attempts, intended_ns)
+        return self._build_record(operation, answer, attempts, intended_ns)
 
-    async def _attempt(self, operation: Operation, left_ns: int) -> Answer:
+    async def _attempt(self, operation: Operation, left_ns: int) -> AttemptResult:
         """Make one attempt, limited by its timeout and the operation's deadline."""
         operation.attempt += 1
         timeout_s = self._scenario.retry.attempt_timeout_ms / 1000
         try:
-            with self._deadlines.within(min(timeout_s, left_ns / NS_PER_S)):
+            with self._deadlines.timeout(min(timeout_s, left_ns / NS_PER_S)):
                 return await self._adapter.perform(operation)
         except TimeoutError:
-            return Answer(Outcome.UNKNOWN, retryable=True, error="timeout")
+            return AttemptResult(Outcome.UNKNOWN, retryable=True, error="timeout")
 
-    async def _may_retry(
-        self, operation: Operation, answer: Answer, patience_ns: int
+    async def _back_off_for_retry(
+        self, operation: Operation, answer: AttemptResult, patience_ns: int
     ) -> bool:
         """Return whether to retry an operation, after waiting for the backoff."""
         if answer.outcome is Outcome.OK or not answer.retryable:
@@ -553,15 +560,15 @@ class Generator:
         await self._clock.sleep_until(again_ns)
         return True
 
-    def _ended_ns(self, answer: Answer) -> int:
+    def _ended_ns(self, answer: AttemptResult) -> int:
         if answer.final_ns is not None:
             return answer.final_ns - self._clock.start_ns
         return self._clock.now_ns()
 
-    def _record(
+    def _build_record(
         self,
         operation: Operation,
-        answer: Answer,
+        answer: AttemptResult,
         attempts: list[Attempt],
         intended_ns: int,
     ) -> Record:
@@ -595,7 +602,7 @@ class Generator:
         )
 
 
-def _attempt(sent_ns: int, ended_ns: int, answer: Answer) -> Attempt:
+def _attempt_record(sent_ns: int, ended_ns: int, answer: AttemptResult) -> Attempt:
     return Attempt(sent_ns, ended_ns, answer.outcome.value, answer.error)
 
 
@@ -609,13 +616,13 @@ def _backoff_ms(rule: RetryRule, operation: Operation) -> float:
     return rule.backoff_ms * (1 - rule.jitter * random.random())
 
 
-async def watch_lag(clock: Clock, out: LineWriter) -> None:
+async def monitor_loop_lag(clock: LoadClock, out: LineWriter) -> None:
     """Measure the event loop's lag until cancelled.
 
-    The task wakes every TICK_MS. Once a second, it writes a line with the delay of each
-    wake-up in microseconds, and the CPU time that this process used.
+    The task wakes every LAG_SAMPLE_INTERVAL_MS. Once a second, it writes a line with
+    the delay of each wake-up in microseconds, and the CPU time that this process used.
     """
-    tick_ns = int(TICK_MS * NS_PER_MS)
+    tick_ns = int(LAG_SAMPLE_INTERVAL_MS * NS_PER_MS)
     due_ns, second = max(0, clock.now_ns()) + tick_ns, 0
     lags_us: list[int] = []
     await clock.sleep_until(0)
@@ -645,18 +652,18 @@ async def watch_lag(clock: Clock, out: LineWriter) -> None:
         raise
 
 
-BUSY_CLIENTS = 16
-BUSY_S = 1.0
-ALONE_REQUESTS = 400
+CALIBRATION_CLIENTS = 16
+CALIBRATION_S = 1.0
+SEQUENTIAL_REQUESTS = 400
 START_TIMEOUT_S = 20.0
-BODY = b'{"null":true}'
-ANSWER = (
+NULL_BODY = b'{"null":true}'
+NULL_RESPONSE = (
     b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: "
-    + str(len(BODY)).encode()
+    + str(len(NULL_BODY)).encode()
     + b"\r\n\r\n"
-    + BODY
+    + NULL_BODY
 )
-END = b"\r\n\r\n"
+END_OF_HEADERS = b"\r\n\r\n"
 
 
 @dataclass(frozen=True, slots=True)
@@ -673,7 +680,7 @@ async def calibrate(client: str) -> Calibration:
     that responds immediately. This takes a second or two.
     """
     server = await asyncio.create_subprocess_exec(
-        *(*PYTHON_MODULE, "chandlery.bench.load.generator"),
+        *(*RUN_MODULE_COMMAND, "chandlery.bench.load.generator"),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         # Keep Ctrl-C away from the server; this process stops the server itself.
@@ -684,7 +691,7 @@ async def calibrate(client: str) -> Calibration:
     try:
         async with asyncio.timeout(START_TIMEOUT_S):
             port = int(await server.stdout.readline())
-        return await _measure(f"http://127.0.0.1:{port}", client)
+        return await _measure_client(f"http://127.0.0.1:{port}", client)
     except (ValueError, TimeoutError):
         raise BenchError("the null server for the calibration did not start") from None
     finally:
@@ -692,17 +699,19 @@ async def calibrate(client: str) -> Calibration:
         await server.wait()
 
 
-async def _measure(url: str, name: str) -> Calibration:
+async def _measure_client(url: str, name: str) -> Calibration:
     client = HttpClient([url], name)
     await client.open()
     try:
         alone_ns = []
-        for _ in range(ALONE_REQUESTS):
+        for _ in range(SEQUENTIAL_REQUESTS):
             began_ns = time.monotonic_ns()
             await client.request("GET", "/")
             alone_ns.append(time.monotonic_ns() - began_ns)
         cpu_ns = time.process_time_ns()
-        counts = await asyncio.gather(*(_busy(client) for _ in range(BUSY_CLIENTS)))
+        counts = await asyncio.gather(
+            *(_send_continuously(client) for _ in range(CALIBRATION_CLIENTS))
+        )
         cpu_s = (time.process_time_ns() - cpu_ns) / 1e9
     finally:
         await client.close()
@@ -713,9 +722,11 @@ async def _measure(url: str, name: str) -> Calibration:
     )
 
 
-async def _busy(client: HttpClient) -> int:
-    """Send requests one after another for BUSY_S seconds, and return their number."""
-    count, end_s = 0, time.monotonic() + BUSY_S
+async def _send_continuously(client: HttpClient) -> int:
+    """Send requests one after another for CALIBRATION_S seconds, and return their
+    number.
+    """
+    count, end_s = 0, time.monotonic() + CALIBRATION_S
     while time.monotonic() < end_s:
         await client.request("GET", "/")
         count += 1
@@ -736,11 +747,13 @@ class NullProtocol(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         assert self._transport is not None, "connected before it receives"
         buffered = self._tail + data
-        requests = buffered.count(END)
+        requests = buffered.count(END_OF_HEADERS)
         self._tail = (
-            buffered[buffered.rfind(END) + len(END) :] if requests else buffered
+            buffered[buffered.rfind(END_OF_HEADERS) + len(END_OF_HEADERS) :]
+            if requests
+            else buffered
         )
-        self._transport.write(ANSWER * requests)
+        self._transport.write(NULL_RESPONSE * requests)
 
 
 async def serve() -> None:

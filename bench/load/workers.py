@@ -4,7 +4,7 @@
     WorkerSettings(None, "tcp://host:8786")  one generator on each worker of a scheduler
 
     async with open_pool(settings) as pool:
-        load = PoolLoad(pool, assignment, adapter)    # used like a `Generator`
+        load = PoolLoad(pool, assignment, adapter)    # used like a `LoadGenerator`
 
 Each generator simulates a subset of the customers, its shard. In each trial, the
 generators create their customers one after another, because they may share a funding
@@ -18,7 +18,7 @@ A generator stops its load by itself if the benchmark is killed (see actors.py).
 A `LoadWorker` runs its shard in an event loop on a separate thread, so that dask's
 heartbeats and transfers do not block the load. Any remaining interference is measured
 as event loop lag. The worker's methods are coroutines that any event loop may call.
-Samples are kept until they are fetched, in pieces of at most PIECE_BYTES.
+Samples are kept until they are fetched, in pieces of at most CHUNK_BYTES.
 
 A worker may run on another machine, so only plain values are exchanged. Files with
 credentials and funded accounts are sent as bytes, not as paths.
@@ -52,24 +52,39 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any, TypeVar
 
-from chandlery.bench.clients.chain import GATEWAY
-from chandlery.bench.clients.funds import FUNDS
-from chandlery.bench.clients.interface import Adapter, Progress, Setup, Shard
+from chandlery.bench.clients.chain import GATEWAY_FILE
+from chandlery.bench.clients.funds import FUNDS_FILE
+from chandlery.bench.clients.interface import (
+    Adapter,
+    ProgressCallback,
+    SetupResult,
+    Shard,
+)
 from chandlery.bench.errors import BenchError
-from chandlery.bench.harness.loading import WorkloadSource, load_copy
-from chandlery.bench.load.actors import Actor, Actors, connected, import_distributed
+from chandlery.bench.harness.loading import WorkloadSource, load_workload_copy
+from chandlery.bench.load.actors import (
+    Actor,
+    ActorGroup,
+    connect_scheduler,
+    import_distributed,
+)
 from chandlery.bench.load.factory import make_adapter
 from chandlery.bench.load.generator import (
-    Clock,
-    Counts,
-    Generator,
-    LoadFacts,
+    GeneratorStats,
+    LoadClock,
+    LoadGenerator,
     LoadReport,
+    OperationCounts,
     PreciseTimer,
-    new_loop,
+    new_event_loop,
 )
 from chandlery.bench.results.descriptor import Descriptor
-from chandlery.bench.results.folder import ELSEWHERE, HISTORY, IN_CLUSTER, LAG
+from chandlery.bench.results.folder import (
+    CLUSTER_WORKERS_LABEL,
+    HISTORY_FILE,
+    LAG_FILE,
+    REMOTE_WORKERS_LABEL,
+)
 from chandlery.bench.results.machine import cpu_model, usable_cores
 from chandlery.bench.results.samples import (
     NS_PER_MS,
@@ -81,21 +96,21 @@ from chandlery.bench.results.samples import (
 )
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.schedule import (
-    customer_of,
-    customers_in,
-    plan_inside,
-    schedule,
+    global_customer_number,
+    make_schedule,
+    renumbered_shard_plan,
+    shard_customer_count,
     shard_of,
 )
 
-CLIENT_FILES = ("admin.json", "accounts.json", "shop.json", FUNDS, GATEWAY)
+CLIENT_FILES = ("admin.json", "accounts.json", "shop.json", FUNDS_FILE, GATEWAY_FILE)
 WORKLOAD_COPY = "workload"
-PIECE_BYTES = 4 << 20
+CHUNK_BYTES = 4 << 20
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Hello:
+class WorkerInfo:
     """A load generator's software versions and hardware. All generators must run the
     same chandlery version, or they could derive different schedules.
     """
@@ -125,12 +140,12 @@ class Assignment:
     shard: int = 0
     shards: int = 1
     entrances: Sequence[Descriptor] = ()
-    setup: Setup | None = None
+    setup: SetupResult | None = None
     workload: WorkloadSource | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Prepared:
+class ProvisionResult:
     """The result of creating one load generator's customers: statistics about the work,
     and the global customer number of each account.
     """
@@ -140,7 +155,7 @@ class Prepared:
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
+class WorkerResult:
     """One load generator's report, and the sizes of its sample files in bytes."""
 
     report: LoadReport
@@ -162,57 +177,57 @@ class LoadWorker(Actor):
     """
 
     def __init__(self) -> None:
-        self._loop = new_loop()
+        self._loop = new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
         self._folder = Path(tempfile.mkdtemp(prefix="chandlery-load-"))
         self._adapter: Adapter | None = None
-        self._generator: Generator | None = None
+        self._generator: LoadGenerator | None = None
         self._load_task: asyncio.Task[Any] | None = None
         self._is_closed = False
 
-    async def hello(self) -> Hello:
+    async def hello(self) -> WorkerInfo:
         """Return this worker's versions and hardware."""
         cores = len(usable_cores())
-        return Hello(
+        return WorkerInfo(
             version("chandlery"), platform.python_version(), cpu_model(), cores
         )
 
-    async def prepare(self, assignment: Assignment) -> Prepared:
+    async def prepare(self, assignment: Assignment) -> ProvisionResult:
         """Connect to the target, and create this generator's customers."""
         await self.finish()
-        return await self._here(self._prepare(assignment))
+        return await self._run_in_own_loop(self._prepare(assignment))
 
-    async def run(self, start_ns: int) -> Done:
+    async def run(self, start_ns: int) -> WorkerResult:
         """Run this generator's load from the local monotonic time `start_ns` on."""
-        return await self._here(self._run(start_ns))
+        return await self._run_in_own_loop(self._run(start_ns))
 
-    async def progress(self, has_closed: bool = False) -> Counts:
+    async def progress(self, has_closed: bool = False) -> OperationCounts:
         """Return the operation counts so far. If `has_closed` is set, first stop
         starting new sessions.
         """
         if self._generator is None:
-            return Counts()
+            return OperationCounts()
         if has_closed:
             self._generator.stop_arrivals()
         return self._generator.counts
 
     async def interrupt(self) -> dict[str, int]:
         """Cancel the load, and return the sizes of the sample files in bytes."""
-        await self._here(self._end_load())
-        return self._sizes()
+        await self._run_in_own_loop(self._cancel_load())
+        return self._sample_file_sizes()
 
     async def read(self, name: str, offset: int) -> bytes:
-        """Return up to PIECE_BYTES of the sample file `name`, starting at `offset`."""
+        """Return up to CHUNK_BYTES of the sample file `name`, starting at `offset`."""
         if Path(name).name != name:
             raise BenchError(f"'{name}' is not a sample file")
         with (self._folder / name).open("rb") as file:
             file.seek(offset)
-            return file.read(PIECE_BYTES)
+            return file.read(CHUNK_BYTES)
 
     async def finish(self) -> None:
         """Disconnect from the target and delete the samples."""
-        await self._here(self._let_go())
+        await self._run_in_own_loop(self._disconnect())
         shutil.rmtree(self._folder / WORKLOAD_COPY, ignore_errors=True)
         for path in self._folder.iterdir():
             path.unlink()
@@ -229,7 +244,7 @@ class LoadWorker(Actor):
         self._loop.close()
         shutil.rmtree(self._folder, ignore_errors=True)
 
-    async def _here(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _run_in_own_loop(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in this generator's event loop. Errors become BenchError,
         because not every exception can be sent to another process.
         """
@@ -239,54 +254,58 @@ class LoadWorker(Actor):
         except (BenchError, OSError) as error:
             raise BenchError(str(error)) from None
 
-    async def _end_load(self) -> None:
+    async def _cancel_load(self) -> None:
         task = self._load_task
         if task is not None and not task.done():
             task.cancel()
             await asyncio.wait([task])
 
-    async def _let_go(self) -> None:
-        await self._end_load()
+    async def _disconnect(self) -> None:
+        await self._cancel_load()
         adapter, self._adapter, self._generator = self._adapter, None, None
         if adapter is not None:
             await adapter.close()
 
-    def _sizes(self) -> dict[str, int]:
+    def _sample_file_sizes(self) -> dict[str, int]:
         return {
             path.name: path.stat().st_size
             for path in self._folder.iterdir()
-            if path.name.startswith((HISTORY, LAG))
+            if path.name.startswith((HISTORY_FILE, LAG_FILE))
         }
 
-    async def _prepare(self, wanted: Assignment) -> Prepared:
-        for name, content in wanted.files.items():
+    async def _prepare(self, assignment: Assignment) -> ProvisionResult:
+        for name, content in assignment.files.items():
             if name not in CLIENT_FILES:
                 raise BenchError(f"a target's clients know no file '{name}'")
             (self._folder / name).touch(mode=0o600)
             (self._folder / name).write_bytes(content)
-        scenario, share = wanted.scenario, (wanted.shard, wanted.shards)
-        seen = wanted.entrances or [wanted.descriptor]
-        source, scratch = wanted.workload, self._folder / WORKLOAD_COPY
+        scenario, share = assignment.scenario, (assignment.shard, assignment.shards)
+        descriptors = assignment.entrances or [assignment.descriptor]
+        source, scratch = assignment.workload, self._folder / WORKLOAD_COPY
         adapter = self._adapter = make_adapter(
-            seen[shard_of(wanted.shard, len(seen))],
+            descriptors[shard_of(assignment.shard, len(descriptors))],
             self._folder,
             scenario.client,
-            asks_first=bool(wanted.entrances),
-            workload=None if source is None else load_copy(source, scratch),
+            asks_first=bool(assignment.entrances),
+            workload=None if source is None else load_workload_copy(source, scratch),
         )
         await adapter.open()
-        plan = schedule(scenario, wanted.seed, wanted.designs)
-        visits: Sequence[Any] = plan_inside(plan, *share)
-        self._generator = Generator(scenario, adapter, visits)
-        if not visits[:1]:
-            return Prepared({}, {})
-        await adapter.join(wanted.setup or Setup(({},) * wanted.designs), Shard(*share))
-        customers = customers_in(scenario.customers, *share)
-        figures = await adapter.provision(visits, customers, lambda text: None)
+        plan = make_schedule(scenario, assignment.seed, assignment.designs)
+        sessions: Sequence[Any] = renumbered_shard_plan(plan, *share)
+        self._generator = LoadGenerator(scenario, adapter, sessions)
+        if not sessions[:1]:
+            return ProvisionResult({}, {})
+        await adapter.join(
+            assignment.setup or SetupResult(({},) * assignment.designs), Shard(*share)
+        )
+        customers = shard_customer_count(scenario.customers, *share)
+        figures = await adapter.provision(sessions, customers, lambda text: None)
         accounts = adapter.accounts().items()
-        return Prepared(figures, {name: customer_of(n, *share) for name, n in accounts})
+        return ProvisionResult(
+            figures, {name: global_customer_number(n, *share) for name, n in accounts}
+        )
 
-    async def _run(self, start_ns: int) -> Done:
+    async def _run(self, start_ns: int) -> WorkerResult:
         if self._generator is None or self._adapter is None:
             raise BenchError("a generator is prepared before it runs")
         self._load_task = asyncio.current_task()
@@ -295,8 +314,10 @@ class LoadWorker(Actor):
         timer = PreciseTimer()
         timer.open()
         ahead_s = (start_ns - time.monotonic_ns()) / NS_PER_S
-        clock = Clock(start_ns, time.time() + ahead_s, timer)
-        history, lag = (LineWriter(self._folder / name) for name in (HISTORY, LAG))
+        clock = LoadClock(start_ns, time.time() + ahead_s, timer)
+        history, lag = (
+            LineWriter(self._folder / name) for name in (HISTORY_FILE, LAG_FILE)
+        )
         try:
             report = await self._generator.run(clock, history, lag)
         finally:
@@ -305,28 +326,30 @@ class LoadWorker(Actor):
             lag.close()
         # Leave out the records that describe blocks. All load generators see the same
         # blocks, so only the coordinating process records them.
-        seen = [line for line in self._adapter.observations() if "final_ns" not in line]
-        report.observations.extend(seen)
-        return Done(report, self._sizes())
+        block_lines = [
+            line for line in self._adapter.observations() if "final_ns" not in line
+        ]
+        report.observations.extend(block_lines)
+        return WorkerResult(report, self._sample_file_sizes())
 
 
 GENERATORS_MAX = 256
 CORES_PER_GENERATOR = 3
 """Most cores are left to the target, for which a session costs more CPU time."""
 DEFAULT_GENERATORS_MAX = 16
-HERE = "processes of this machine"
-ANSWER_TIMEOUT_S = 30.0
+LOCAL_WORKERS_LABEL = "processes of this machine"
+RESPONSE_TIMEOUT_S = 30.0
 PREPARE_TIMEOUT_S = 600.0
 # Seconds allowed for sending the start time to every load generator.
 START_DELAY_S = 2.0
-FOLLOW_PERIOD_S = 0.25
+PROGRESS_POLL_S = 0.25
 # Extra seconds in the timeout for a whole load, to allow for a late start or a slow
 # machine.
-SPARE_S = 60.0
-SAME_FOR_ALL = ("gas_limit_of_an_order",)
-PINGS = 25
+TIMEOUT_MARGIN_S = 60.0
+UNSUMMED_STATISTICS = ("gas_limit_of_an_order",)
+CLOCK_PING_COUNT = 25
 OUT_OF_ORDER_MAX = 10_000
-Moment = tuple[int, int, int]
+RecordSortKey = tuple[int, int, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -342,16 +365,19 @@ class WorkerSettings:
     address: str = ""
     is_cluster: bool = False
 
-    def recorded(self, count: int) -> dict[str, Any]:
+    def as_manifest_entry(self, count: int) -> dict[str, Any]:
         """Return the number and kind of load generators, for the run's manifest. The
         scheduler's address is left out, because it may have changed when the run is
         resumed.
         """
-        remote = IN_CLUSTER if self.is_cluster else ELSEWHERE
-        return {"count": count, "where": remote if self.address else HERE}
+        remote = CLUSTER_WORKERS_LABEL if self.is_cluster else REMOTE_WORKERS_LABEL
+        return {
+            "count": count,
+            "where": remote if self.address else LOCAL_WORKERS_LABEL,
+        }
 
 
-def default_generators(cores: int) -> int:
+def default_generator_count(cores: int) -> int:
     """Return how many generator processes to run on a machine with `cores` cores.
 
     The result is 1, which means this process, if the machine is small or the optional
@@ -376,7 +402,7 @@ def worker_settings(
     return WorkerSettings(count, address or cluster, bool(cluster))
 
 
-def restored_settings(
+def settings_for_resume(
     recorded: dict[str, Any] | None, settings: WorkerSettings | None
 ) -> WorkerSettings | None:
     """Return the load generator settings for resuming or repeating a run. The number of
@@ -398,20 +424,20 @@ def restored_settings(
         raise BenchError(
             f"this run was begun with {count} generators, not {settings.count}"
         )
-    was_cluster = recorded["where"] == IN_CLUSTER
+    was_cluster = recorded["where"] == CLUSTER_WORKERS_LABEL
     if was_cluster != (settings is not None and settings.is_cluster):
         raise BenchError(
             "this run used a cluster; name its scheduler with --cluster ADDRESS"
             if was_cluster
             else "this run did not use --cluster: leave it out, or begin a new run"
         )
-    if recorded["where"] == ELSEWHERE and not address:
+    if recorded["where"] == REMOTE_WORKERS_LABEL and not address:
         raise BenchError(
-            f"this run had {count} generators on {ELSEWHERE}; say where it is now "
-            "with --workers tcp://HOST:PORT"
+            f"this run had {count} generators on {REMOTE_WORKERS_LABEL}; say where it "
+            "is now with --workers tcp://HOST:PORT"
         )
     return WorkerSettings(
-        count, "" if recorded["where"] == HERE else address, was_cluster
+        count, "" if recorded["where"] == LOCAL_WORKERS_LABEL else address, was_cluster
     )
 
 
@@ -421,11 +447,11 @@ class WorkerPool:
     """
 
     def __init__(
-        self, members: Sequence[LoadWorker], actors: Actors | None = None
+        self, members: Sequence[LoadWorker], actors: ActorGroup | None = None
     ) -> None:
         self.actors = actors
         self.members = list(members)
-        self.hellos: list[Hello] = []
+        self.worker_infos: list[WorkerInfo] = []
 
     def __len__(self) -> int:
         return len(self.members)
@@ -433,14 +459,16 @@ class WorkerPool:
     @property
     def has_lost_a_worker(self) -> bool:
         """Whether a worker is known to be lost, including one that runs components."""
-        return self.actors is not None and self.actors.loss is not None
+        return self.actors is not None and self.actors.lost_worker_error is not None
 
-    async def greet(self, own_version: str) -> None:
+    async def collect_worker_info(self, own_version: str) -> None:
         """Collect each load generator's versions and hardware. Raises BenchError if a
         generator's chandlery version is not `own_version`.
         """
-        self.hellos = await _all([member.hello() for member in self.members])
-        for number, hello in enumerate(self.hellos, 1):
+        self.worker_infos = await _call_all_workers(
+            [member.hello() for member in self.members]
+        )
+        for number, hello in enumerate(self.worker_infos, 1):
             if hello.version != own_version:
                 raise BenchError(
                     f"generator {number} has chandlery {hello.version}, this is "
@@ -449,13 +477,13 @@ class WorkerPool:
 
     async def close(self) -> None:
         """Shut down every load generator."""
-        await _release([member.close() for member in self.members])
+        await _clean_up_workers([member.close() for member in self.members])
 
 
 class PoolLoad:
     """The combined load of all generators in one trial.
 
-    `counts` is updated every FOLLOW_PERIOD_S seconds. `adapter` is this process's own
+    `counts` is updated every PROGRESS_POLL_S seconds. `adapter` is this process's own
     client, which reads back the stored orders after the load.
     """
 
@@ -467,72 +495,80 @@ class PoolLoad:
         self._pool = pool
         self._assignment = assignment
         self._adapter = adapter
-        self._has_closed = False
-        self._offsets: list[Offset] = []
-        self.counts = Counts()
+        self._arrivals_stopped = False
+        self._clock_offsets: list[ClockOffset] = []
+        self.counts = OperationCounts()
 
     def stop_arrivals(self) -> None:
         """Stop new arrivals. The workers are notified at the next poll."""
-        self._has_closed = True
+        self._arrivals_stopped = True
 
-    async def provision(self, progress: Progress) -> dict[str, float]:
+    async def provision(self, progress: ProgressCallback) -> dict[str, float]:
         """Let each load generator create its customers. Then pass all accounts to this
         process's client, which needs them to check the stored orders.
         """
-        prepared, count = list[Prepared](), len(self._pool)
+        prepared, count = list[ProvisionResult](), len(self._pool)
         for shard, member in enumerate(self._pool.members):
             progress(f"generator {shard + 1} of {count} provisions its customers")
-            own = replace(self._assignment, shard=shard, shards=count)
-            call = member.prepare(own)
-            prepared.append(await _soon(call, shard + 1, PREPARE_TIMEOUT_S))
+            assignment = replace(self._assignment, shard=shard, shards=count)
+            call = member.prepare(assignment)
+            prepared.append(await _call_worker(call, shard + 1, PREPARE_TIMEOUT_S))
         accounts = [one.accounts for one in prepared]
         self._adapter.adopt({name: n for own in accounts for name, n in own.items()})
         members = enumerate(self._pool.members, 1)
-        self._offsets = [await _soon(measure_offset(m.now), n) for n, m in members]
-        return added_up(prepared)
+        self._clock_offsets = [
+            await _call_worker(measure_offset(m.now), n) for n, m in members
+        ]
+        return sum_provision_stats(prepared)
 
     async def run(
-        self, clock: Clock, history: LineWriter, lag: LineWriter
+        self, clock: LoadClock, history: LineWriter, lag: LineWriter
     ) -> LoadReport:
         """Run the load and write the merged samples, even if it is interrupted."""
         members = self._pool.members
-        starts_ns = [clock.start_ns + offset.monotonic_ns for offset in self._offsets]
-        follower = asyncio.create_task(self._follow())
+        starts_ns = [
+            clock.start_ns + offset.monotonic_ns for offset in self._clock_offsets
+        ]
+        follower = asyncio.create_task(self._poll_progress())
         try:
-            done = await _all(
+            results = await _call_all_workers(
                 [m.run(at_ns) for m, at_ns in zip(members, starts_ns, strict=True)],
-                longest_s(self._assignment.scenario),
+                max_load_duration_s(self._assignment.scenario),
             )
         except asyncio.CancelledError:
             with suppress(BenchError):
-                files = await _all([member.interrupt() for member in members])
-                await self._fetch(files, history, lag)
+                files = await _call_all_workers(
+                    [member.interrupt() for member in members]
+                )
+                await self._fetch_samples(files, history, lag)
             raise
         finally:
             follower.cancel()
             # Ignore errors of the progress poller. It only feeds the progress display
             # and does not affect the samples.
             await asyncio.gather(follower, return_exceptions=True)
-        await self._fetch([ended.files for ended in done], history, lag)
-        return self._report([ended.report for ended in done])
+        await self._fetch_samples([ended.files for ended in results], history, lag)
+        return self._merge_reports([ended.report for ended in results])
 
     async def finish(self) -> None:
         """Disconnect all load generators from the target."""
-        await _release([member.finish() for member in self._pool.members])
+        await _clean_up_workers([member.finish() for member in self._pool.members])
 
-    async def _follow(self) -> None:
+    async def _poll_progress(self) -> None:
         """Poll the load generators for their operation counts until cancelled. Each
         poll also tells them whether `stop_arrivals` has been called.
         """
         while True:
             members = self._pool.members
-            found = await _all([m.progress(self._has_closed) for m in members])
-            self.counts.done = sum(counts.done for counts in found)
-            self.counts.unserved = sum(counts.unserved for counts in found)
-            self.counts.late = sum(counts.late for counts in found)
-            await asyncio.sleep(FOLLOW_PERIOD_S)
+            worker_counts = await _call_all_workers(
+                [m.progress(self._arrivals_stopped) for m in members]
+            )
+            self.counts.done = sum(counts.done for counts in worker_counts)
+            self.counts.unserved = sum(counts.unserved for counts in worker_counts)
+            self.counts.late = sum(counts.late for counts in worker_counts)
+            await asyncio.sleep(PROGRESS_POLL_S)
 
-    async def _fetch(
+    async def _fetch_samples(
         self, files: Sequence[dict[str, int]], history: LineWriter, lag: LineWriter
     ) -> None:
         """Fetch and merge the sample files of all load generators. For each generator,
@@ -545,13 +581,15 @@ class PoolLoad:
             for number, (member, folder, sizes) in members:
                 folder.mkdir()
                 for name, size in sizes.items():
-                    await _copy(member, number, folder / Path(name).name, size)
+                    await _fetch_sample_file(
+                        member, number, folder / Path(name).name, size
+                    )
             await asyncio.to_thread(merge_histories, folders, history)
             await asyncio.to_thread(merge_lags, folders, lag)
         finally:
             shutil.rmtree(root, ignore_errors=True)
 
-    def _report(self, reports: Sequence[LoadReport]) -> LoadReport:
+    def _merge_reports(self, reports: Sequence[LoadReport]) -> LoadReport:
         """Combine the load generators' reports, and list each generator's hardware and
         clock offset.
         """
@@ -563,16 +601,16 @@ class PoolLoad:
                 "cores": hello.cores,
                 "python": hello.python,
                 "clock_offset_ms": offset.wall_ms,
-                "clock_known_to_ms": offset.known_to_ms,
+                "clock_known_to_ms": offset.uncertainty_ms,
                 "scheduling": scheduling,
                 "load": asdict(load),
             }
             for hello, offset, scheduling, load in zip(
-                self._pool.hellos, self._offsets, names, loads, strict=True
+                self._pool.worker_infos, self._clock_offsets, names, loads, strict=True
             )
         ]
         return LoadReport(
-            LoadFacts(
+            GeneratorStats(
                 sum(load.sessions for load in loads),
                 sum(load.dropped for load in loads),
                 sum(load.cpu_s for load in loads),
@@ -586,37 +624,39 @@ class PoolLoad:
         )
 
 
-def added_up(prepared: Sequence[Prepared]) -> dict[str, float]:
+def sum_provision_stats(prepared: Sequence[ProvisionResult]) -> dict[str, float]:
     """Sum the load generators' statistics on creating customers. For the values named
-    in SAME_FOR_ALL, such as the gas limit, take the maximum instead.
+    in UNSUMMED_STATISTICS, such as the gas limit, take the maximum instead.
     """
     figures: dict[str, float] = {}
     for one in prepared:
         for name, value in one.figures.items():
             before = figures.get(name, 0.0)
-            added = max(before, value) if name in SAME_FOR_ALL else before + value
+            added = (
+                max(before, value) if name in UNSUMMED_STATISTICS else before + value
+            )
             figures[name] = added
     return figures
 
 
-def longest_s(scenario: Scenario) -> float:
+def max_load_duration_s(scenario: Scenario) -> float:
     """Return the maximum duration of the load, including its last session."""
     steps = max(len(kind.steps) for kind in scenario.sessions)
     visit_s = steps * (scenario.patience_ms + scenario.think.max_ms) / 1000
-    return START_DELAY_S + scenario.phases.load_s + visit_s + SPARE_S
+    return START_DELAY_S + scenario.phases.load_s + visit_s + TIMEOUT_MARGIN_S
 
 
 # Remote calls to the load generators
 
 
-async def _all(
-    calls: Sequence[Awaitable[T]], timeout_s: float = ANSWER_TIMEOUT_S
+async def _call_all_workers(
+    calls: Sequence[Awaitable[T]], timeout_s: float = RESPONSE_TIMEOUT_S
 ) -> list[T]:
     """Await one call per load generator, and return the results in order. The first
     error is raised as a BenchError that names the generator.
     """
     tasks = [
-        asyncio.create_task(_soon(call, number, timeout_s))
+        asyncio.create_task(_call_worker(call, number, timeout_s))
         for number, call in enumerate(calls, 1)
     ]
     try:
@@ -627,14 +667,14 @@ async def _all(
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def _release(calls: Sequence[Awaitable[None]]) -> None:
+async def _clean_up_workers(calls: Sequence[Awaitable[None]]) -> None:
     """Await one cleanup call per load generator, ignoring failures."""
-    waits = [_soon(call, number) for number, call in enumerate(calls, 1)]
+    waits = [_call_worker(call, number) for number, call in enumerate(calls, 1)]
     await asyncio.gather(*waits, return_exceptions=True)
 
 
-async def _soon(
-    call: Awaitable[T], number: int, timeout_s: float = ANSWER_TIMEOUT_S
+async def _call_worker(
+    call: Awaitable[T], number: int, timeout_s: float = RESPONSE_TIMEOUT_S
 ) -> T:
     """Await a call to a load generator. Raises BenchError on failure or timeout."""
     try:
@@ -649,11 +689,13 @@ async def _soon(
     raise BenchError(f"generator {number}: {problem}")
 
 
-async def _copy(member: LoadWorker, number: int, path: Path, size: int) -> None:
+async def _fetch_sample_file(
+    member: LoadWorker, number: int, path: Path, size: int
+) -> None:
     """Fetch one file of samples."""
     with path.open("wb") as file:
         while file.tell() < size:
-            piece = await _soon(member.read(path.name, file.tell()), number)
+            piece = await _call_worker(member.read(path.name, file.tell()), number)
             if not piece:
                 raise BenchError(
                     f"{path.name} ended after {file.tell()} of {size} bytes"
@@ -665,65 +707,65 @@ async def _copy(member: LoadWorker, number: int, path: Path, size: int) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Ping:
+class ClockPing:
     """One request for a load generator's time; all values are nanoseconds.
 
-    `asked_ns` and `answered_ns` are the local monotonic times of the request and the
+    `sent_ns` and `received_ns` are the local monotonic times of the request and the
     response. `wall_ns` is the local wall time of the response. The `their_*` fields are
     the generator's clock readings.
     """
 
-    asked_ns: int
-    answered_ns: int
+    sent_ns: int
+    received_ns: int
     wall_ns: int
-    their_monotonic_ns: int
-    their_wall_ns: int
+    remote_monotonic_ns: int
+    remote_wall_ns: int
 
     @property
-    def took_ns(self) -> int:
+    def round_trip_ns(self) -> int:
         """The round-trip time."""
-        return self.answered_ns - self.asked_ns
+        return self.received_ns - self.sent_ns
 
 
 @dataclass(frozen=True, slots=True)
-class Offset:
+class ClockOffset:
     """How far a load generator's clocks are ahead of this process's clocks.
 
     `monotonic_ns` is the offset of the monotonic clock, and `wall_ms` that of the wall
-    clock. `known_to_ms` is the maximum error of both.
+    clock. `uncertainty_ms` is the maximum error of both.
     """
 
     monotonic_ns: int
     wall_ms: float
-    known_to_ms: float
+    uncertainty_ms: float
 
 
-def offset_of(pings: Sequence[Ping]) -> Offset:
+def estimate_clock_offset(pings: Sequence[ClockPing]) -> ClockOffset:
     """Estimate a clock offset from the fastest ping. The remote clock was read between
     request and response, so the error is at most half the round-trip time.
 
     Source: Cristian, "Probabilistic clock synchronization", 1989.
     """
-    best = min(pings, key=lambda ping: ping.took_ns)
-    half_ns = best.took_ns // 2
-    return Offset(
-        monotonic_ns=best.their_monotonic_ns - (best.asked_ns + half_ns),
-        wall_ms=(best.their_wall_ns - (best.wall_ns - half_ns)) / NS_PER_MS,
-        known_to_ms=best.took_ns / 2 / NS_PER_MS,
+    best = min(pings, key=lambda ping: ping.round_trip_ns)
+    half_ns = best.round_trip_ns // 2
+    return ClockOffset(
+        monotonic_ns=best.remote_monotonic_ns - (best.sent_ns + half_ns),
+        wall_ms=(best.remote_wall_ns - (best.wall_ns - half_ns)) / NS_PER_MS,
+        uncertainty_ms=best.round_trip_ns / 2 / NS_PER_MS,
     )
 
 
-async def measure_offset(now: Callable[[], Awaitable[tuple[int, int]]]) -> Offset:
+async def measure_offset(now: Callable[[], Awaitable[tuple[int, int]]]) -> ClockOffset:
     """Measure another machine's clock offset, given the `now` method of an actor."""
     pings = []
-    for _ in range(PINGS):
+    for _ in range(CLOCK_PING_COUNT):
         asked_ns = time.monotonic_ns()
-        theirs = await now()
+        remote_times = await now()
         # Read the wall clock first. The monotonic reading below ends the round trip, so
         # any pause between the two readings counts towards the error bound.
         wall_ns = time.time_ns()
-        pings.append(Ping(asked_ns, time.monotonic_ns(), wall_ns, *theirs))
-    return offset_of(pings)
+        pings.append(ClockPing(asked_ns, time.monotonic_ns(), wall_ns, *remote_times))
+    return estimate_clock_offset(pings)
 
 
 # Merging
@@ -734,7 +776,7 @@ def merge_histories(folders: Sequence[Path], out: LineWriter) -> int:
     `folders` must be in generator order. Return the number of operations.
     """
     histories = (
-        _in_order(_counted_back(folder, shard, len(folders)))
+        _sorted_by_completion(_with_global_customers(folder, shard, len(folders)))
         for shard, folder in enumerate(folders)
     )
     count = 0
@@ -744,20 +786,22 @@ def merge_histories(folders: Sequence[Path], out: LineWriter) -> int:
     return count
 
 
-def _counted_back(folder: Path, shard: int, shards: int) -> Iterator[Record]:
+def _with_global_customers(folder: Path, shard: int, shards: int) -> Iterator[Record]:
     """Yield one load generator's records, with its local customer numbers converted to
     global ones.
     """
-    for record in iterate_records(folder / HISTORY):
-        customer = customer_of(record.customer, shard, shards)
+    for record in iterate_records(folder / HISTORY_FILE):
+        customer = global_customer_number(record.customer, shard, shards)
         yield replace(record, customer=customer)
 
 
-def _in_order(records: Iterable[Record]) -> Iterator[tuple[Moment, Record]]:
+def _sorted_by_completion(
+    records: Iterable[Record],
+) -> Iterator[tuple[RecordSortKey, Record]]:
     """Yield records sorted by completion time. A bounded heap is enough, because the
     input is nearly sorted: only a chain's receipts can be recorded slightly late.
     """
-    waiting: list[tuple[Moment, Record]] = []
+    waiting: list[tuple[RecordSortKey, Record]] = []
     for record in records:
         moment = (record.final_ns, record.session, record.step)
         if len(waiting) < OUT_OF_ORDER_MAX:
@@ -773,7 +817,7 @@ def merge_lags(folders: Sequence[Path], out: LineWriter) -> None:
     lines = [
         {**line, "generator": shard}
         for shard, folder in enumerate(folders)
-        for line in read_lines(folder / LAG)
+        for line in read_lines(folder / LAG_FILE)
     ]
     for line in sorted(lines, key=lambda line: (line["second"], line["generator"])):
         out.line(line)
@@ -786,8 +830,8 @@ def merge_lags(folders: Sequence[Path], out: LineWriter) -> None:
 async def open_pool(settings: WorkerSettings) -> AsyncIterator[WorkerPool]:
     """Start a pool of load generators, and shut it down on exit."""
     if settings.address:
-        async with connected(settings.address) as actors:
-            yield await _on_first_workers(actors, settings.count)
+        async with connect_scheduler(settings.address) as actors:
+            yield await _start_on_first_workers(actors, settings.count)
         return
     with tempfile.TemporaryDirectory(prefix="chandlery-load-") as scratch:
         cluster = import_distributed().LocalCluster(
@@ -804,30 +848,32 @@ async def open_pool(settings: WorkerSettings) -> AsyncIterator[WorkerPool]:
             asynchronous=True,
         )
         async with AsyncExitStack() as stack:
-            with _ctrl_c_is_ours():
+            with _shield_children_from_sigint():
                 await stack.enter_async_context(cluster)
-            async with connected(cluster.scheduler_address, direct=True) as actors:
-                yield await _on_first_workers(actors, settings.count)
+            async with connect_scheduler(
+                cluster.scheduler_address, direct=True
+            ) as actors:
+                yield await _start_on_first_workers(actors, settings.count)
 
 
-async def _on_first_workers(actors: Actors, count: int | None) -> WorkerPool:
-    addresses = [*await actors.workers(count or 1)][: count or GENERATORS_MAX]
+async def _start_on_first_workers(actors: ActorGroup, count: int | None) -> WorkerPool:
+    addresses = [*await actors.wait_for_workers(count or 1)][: count or GENERATORS_MAX]
     names = {at: f"generator {number}" for number, at in enumerate(addresses, 1)}
     return await start_pool(actors, names)
 
 
-async def start_pool(actors: Actors, names: Mapping[str, str]) -> WorkerPool:
+async def start_pool(actors: ActorGroup, names: Mapping[str, str]) -> WorkerPool:
     """Start a load generator on each worker. `names` maps the workers' addresses to
     their names in messages. The generators are closed together with `actors`.
     """
     starts = (actors.start(LoadWorker, at, name) for at, name in names.items())
     pool = WorkerPool(await asyncio.gather(*starts), actors)
-    await pool.greet(version("chandlery"))
+    await pool.collect_worker_info(version("chandlery"))
     return pool
 
 
 @contextmanager
-def _ctrl_c_is_ours() -> Iterator[None]:
+def _shield_children_from_sigint() -> Iterator[None]:
     """Keep the terminal's Ctrl-C from reaching processes started in the `with` block.
 
     This process can then stop them cleanly. A Ctrl-C that arrives during the block is
@@ -836,8 +882,10 @@ def _ctrl_c_is_ours() -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    told: list[int] = []
-    before = signal.signal(signal.SIGINT, lambda number, _: told.append(number))
+    received_signals: list[int] = []
+    before = signal.signal(
+        signal.SIGINT, lambda number, _: received_signals.append(number)
+    )
     # Start multiprocessing's resource tracker before blocking SIGINT, because starting
     # it unblocks SIGINT in this thread.
     resource_tracker.ensure_running()
@@ -847,5 +895,5 @@ def _ctrl_c_is_ours() -> Iterator[None]:
     finally:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
         signal.signal(signal.SIGINT, before)
-        if told:
+        if received_signals:
             signal.raise_signal(signal.SIGINT)

@@ -2,17 +2,17 @@
 
 from chandlery.bench.results.document import (
     Cell,
-    milliseconds,
-    percent,
+    format_milliseconds,
+    format_percent,
 )
 
 
 def time_cell(value_ms: float | None) -> Cell:
-    return Cell(milliseconds(value_ms), -1.0 if value_ms is None else value_ms)
+    return Cell(format_milliseconds(value_ms), -1.0 if value_ms is None else value_ms)
 
 
 def share_cell(share: float | None) -> Cell:
-    return Cell(percent(share), -1.0 if share is None else share)
+    return Cell(format_percent(share), -1.0 if share is None else share)
 
 
 def error_count_cell(value: int) -> Cell:

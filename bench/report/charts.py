@@ -7,15 +7,15 @@ from collections.abc import Mapping, Sequence
 from statistics import median
 
 from chandlery.bench.analysis.failover import (
-    Experiment,
+    FaultExperiment,
     Outage,
-    experiments_of,
+    group_fault_experiments,
     outages_of,
 )
-from chandlery.bench.analysis.metrics import pooled
+from chandlery.bench.analysis.metrics import pooled_latency
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import QUANTILES
-from chandlery.bench.analysis.sweep import ProbeResult, by_rate, lead_of
+from chandlery.bench.analysis.sweep import ProbeResult, net_pass_count, probes_by_rate
 from chandlery.bench.analysis.terms import (
     has_other_reads,
 )
@@ -26,8 +26,8 @@ from chandlery.bench.report.plot import (
     Axis,
     Plot,
     legend,
-    linear,
-    logarithmic,
+    linear_axis,
+    logarithmic_axis,
     stacked_html,
     stacked_svg,
 )
@@ -37,18 +37,18 @@ from chandlery.bench.results.document import (
     Chart,
     Row,
     Table,
-    milliseconds,
-    number,
+    format_milliseconds,
+    format_number,
     quantile_name,
 )
 
 # These colours are distinguishable for colour-blind readers, on both white and
 # near-black backgrounds. They are adapted from the Okabe-Ito palette.
 PALETTE = ("#2E86C9", "#E69F00", "#009E73", "#CC79A7", "#56B4E9", "#D55E00")
-HIT = "#D55E00"
-OUTCOME_COLOURS = {"failed": HIT, "unknown": "#CC79A7"}
-NINES = (0.5, 0.9, 0.99, 0.999, 0.9999)
-BEFORE_S = 5
+FAULT_COLOUR = "#D55E00"
+OUTCOME_COLOURS = {"failed": FAULT_COLOUR, "unknown": "#CC79A7"}
+QUANTILE_TICKS = (0.5, 0.9, 0.99, 0.999, 0.9999)
+TIMELINE_LEAD_S = 5
 """A failure timeline starts this many seconds before the fault."""
 THROUGHPUT_SVG, FAILURE_SVG = "throughput.svg", "failure.svg"
 LATENCY_SVG, DAY_SVG = "latency.svg", "day.svg"
@@ -56,7 +56,7 @@ SCALING_SVG = "scaling.svg"
 PUBLISHED_SVGS = (THROUGHPUT_SVG, FAILURE_SVG, LATENCY_SVG, DAY_SVG, SCALING_SVG)
 
 
-def colours_of(result: RunResult) -> dict[str, str]:
+def target_colours(result: RunResult) -> dict[str, str]:
     """Return the chart colour of each deployment that has results."""
     return {
         target.name: PALETTE[position % len(PALETTE)]
@@ -78,44 +78,54 @@ def published_chart(
     return Chart(title, caption, html, data, file, svg)
 
 
-def knee_chart(result: RunResult) -> Chart | None:
+def load_sweep_chart(result: RunResult) -> Chart | None:
     """Return a chart of order latency against throughput, from the sweep over
     increasing request rates. Return None if the run had no such sweep.
     """
     curves = {
         target.name: [
-            (*_medians(probes), lead_of(probes) > 0)
-            for _, probes in sorted(by_rate(_valid(target.probes)).items())
+            (*_probe_medians(probes), net_pass_count(probes) > 0)
+            for _, probes in sorted(
+                probes_by_rate(_valid_probes(target.probes)).items()
+            )
         ]
         for target in result.targets
-        if _valid(target.probes)
+        if _valid_probes(target.probes)
     }
     if not curves:
         return None
     points = [point for curve in curves.values() for point in curve]
-    limits, terms = latency_limits(result), result.terms
+    limits, terms = latency_limits(result), result.wording
     latencies = [ms for point in points for ms in point[1:3] if ms]
     plot = Plot(
-        linear(f"throughput, {terms.rate}", (point[0] for point in points)),
-        logarithmic(
+        linear_axis(f"throughput, {terms.rate_unit}", (point[0] for point in points)),
+        logarithmic_axis(
             f"{terms.one} latency, ms", [*latencies, *(1.5 * ms for ms in limits)]
         ),
         210,
     )
     for limit in limits:
-        plot.level(limit, "SLO " * (limit == limits[-1]) + milliseconds(limit))
-    colours = {name: colours_of(result)[name] for name in curves}
+        plot.horizontal_line(
+            limit, "SLO " * (limit == limits[-1]) + format_milliseconds(limit)
+        )
+    colours = {name: target_colours(result)[name] for name in curves}
     for name, curve in curves.items():
         colour = colours[name]
         plot.line([(x, p50) for x, p50, _, _ in curve if p50], colour, dashed=True)
         plot.line([(x, tail) for x, _, tail, _ in curve if tail], colour)
         plot.dots([(x, tail) for x, _, tail, held in curve if tail and held], colour, 8)
-        for x, p50, tail, held in curve:
-            if not held and (ms := tail or p50):
+        for x, p50, tail, is_sustained in curve:
+            if not is_sustained and (ms := tail or p50):
                 plot.cross((x, ms), colour)
     tail_name = quantile_name(result.scenario.sweep_objective.order_quantile)
     rows: list[Row] = [
-        [name, number(x), number(p50), number(tail), "yes" if held else "no"]
+        [
+            name,
+            format_number(x),
+            format_number(p50),
+            format_number(tail),
+            "yes" if held else "no",
+        ]
         for name, curve in curves.items()
         for x, p50, tail, held in curve
     ]
@@ -123,25 +133,30 @@ def knee_chart(result: RunResult) -> Chart | None:
         THROUGHPUT_SVG,
         "Latency against throughput",
         f"Solid: {tail_name}. Dashed: p50. A cross marks a rate that was not "
-        f"sustained: {judged_operations(result, 'or')} missed the SLO, or the backlog "
-        "grew.",
+        f"sustained: {slo_operation_names(result, 'or')} missed the SLO, or the "
+        "backlog grew.",
         [plot],
         colours,
-        Table(("target", terms.rate, "p50, ms", f"{tail_name}, ms", "sustained"), rows),
+        Table(
+            ("target", terms.rate_unit, "p50, ms", f"{tail_name}, ms", "sustained"),
+            rows,
+        ),
     )
 
 
-def judged_operations(result: RunResult, conjunction: str) -> str:
+def slo_operation_names(result: RunResult, conjunction: str) -> str:
     """Name the operations to which the SLO applies, as in "orders and reads"."""
     has_others = has_other_reads(result.workload)
-    return result.terms.many + f" {conjunction} reads" * has_others
+    return result.wording.many + f" {conjunction} reads" * has_others
 
 
-def _valid(probes: Sequence[ProbeResult]) -> list[ProbeResult]:
+def _valid_probes(probes: Sequence[ProbeResult]) -> list[ProbeResult]:
     return [probe for probe in probes if probe.is_valid]
 
 
-def _medians(probes: Sequence[ProbeResult]) -> tuple[float, float | None, float | None]:
+def _probe_medians(
+    probes: Sequence[ProbeResult],
+) -> tuple[float, float | None, float | None]:
     """Return the median throughput, p50 latency and tail latency of repeated
     measurements at one request rate.
     """
@@ -159,18 +174,22 @@ def latency_chart(result: RunResult) -> Chart | None:
     if no target has enough orders for two percentiles.
     """
     curves: dict[str, list[tuple[float, float]]] = {}
-    for target in result.measured:
-        trials = target.at(result.load_names[0])
-        orders = [o for trial in trials if (o := trial.counted)]
+    for target in result.measured_targets:
+        trials = target.valid_trials_at(result.load_names[0])
+        orders = [o for trial in trials if (o := trial.counted_result)]
         for quantile in QUANTILES:
-            known = [ms for o in orders if (ms := o.latency.quantiles_ms[quantile])]
-            if known and len(known) == len(trials):
-                curves.setdefault(target.name, []).append((quantile, median(known)))
+            latencies_ms = [
+                ms for o in orders if (ms := o.latency.quantiles_ms[quantile])
+            ]
+            if latencies_ms and len(latencies_ms) == len(trials):
+                curves.setdefault(target.name, []).append(
+                    (quantile, median(latencies_ms))
+                )
     if all(len(curve) < 2 for curve in curves.values()):
         return None
-    colours = {name: colours_of(result)[name] for name in curves}
+    colours = {name: target_colours(result)[name] for name in curves}
     plot, data = _percentile_plot(curves, colours, 170)
-    latency = f"{result.terms.subject} latency"
+    latency = f"{result.wording.subject} latency"
     caption = f"{latency} without faults, as the median over the valid trials."
     title = f"{latency} by percentile"
     return published_chart(LATENCY_SVG, title, caption, [plot], colours, data)
@@ -182,26 +201,32 @@ def day_chart(result: RunResult) -> Chart | None:
     """
     periods = {
         target.name: trial.periods
-        for target in result.measured
-        for trial in target.at(result.load_names[0])[:1]
+        for target in result.measured_targets
+        for trial in target.valid_trials_at(result.load_names[0])[:1]
         if trial.periods
     }
     if not periods:
         return None
-    terms = result.terms
+    terms = result.wording
     every = [(name, one) for name, some in periods.items() for one in some]
-    x = linear("seconds since the start of the load", (p.at_s for _, p in every))
+    x = linear_axis("seconds since the start of the load", (p.at_s for _, p in every))
     latencies = (ms for _, p in every for ms in (p.p50_ms, p.p95_ms) if ms)
-    above = Plot(x, logarithmic(f"{terms.one} latency, ms", latencies), 170)
-    below = Plot(x, linear(terms.rate, (p.orders_per_s for _, p in every)), 80)
-    colours = {name: colours_of(result)[name] for name in periods}
-    for name, some in periods.items():
+    above = Plot(x, logarithmic_axis(f"{terms.one} latency, ms", latencies), 170)
+    below = Plot(
+        x, linear_axis(terms.rate_unit, (p.orders_per_s for _, p in every)), 80
+    )
+    colours = {name: target_colours(result)[name] for name in periods}
+    for name, target_periods in periods.items():
         colour = colours[name]
-        above.line([(p.at_s, p.p50_ms) for p in some if p.p50_ms], colour, dashed=True)
-        above.line([(p.at_s, p.p95_ms) for p in some if p.p95_ms], colour)
-        below.line([(p.at_s, p.orders_per_s) for p in some], colour)
+        above.line(
+            [(p.at_s, p.p50_ms) for p in target_periods if p.p50_ms],
+            colour,
+            dashed=True,
+        )
+        above.line([(p.at_s, p.p95_ms) for p in target_periods if p.p95_ms], colour)
+        below.line([(p.at_s, p.orders_per_s) for p in target_periods], colour)
     rows: list[Row] = [
-        [name, *map(number, (p.at_s, p.orders_per_s, p.p50_ms, p.p95_ms))]
+        [name, *map(format_number, (p.at_s, p.orders_per_s, p.p50_ms, p.p95_ms))]
         for name, p in every
     ]
     return published_chart(
@@ -212,46 +237,54 @@ def day_chart(result: RunResult) -> Chart | None:
         "the load.",
         [above, below],
         colours,
-        Table(("target", "second", terms.rate, "p50, ms", "p95, ms"), rows),
+        Table(("target", "second", terms.rate_unit, "p50, ms", "p95, ms"), rows),
     )
 
 
 def fault_chart(
-    result: RunResult, experiment: Experiment | None = None
+    result: RunResult, experiment: FaultExperiment | None = None
 ) -> Chart | None:
     """Return a chart of each deployment's throughput before and after a fault. By
     default, the chart shows the run's first fault experiment.
     """
-    experiment = experiment or next(iter(experiments_of(result)), None)
+    experiment = experiment or next(iter(group_fault_experiments(result)), None)
     if experiment is None:
         return None
-    outages = [one for name in experiment.outages if (one := experiment.worst(name))]
+    outages = [
+        one for name in experiment.outages if (one := experiment.worst_outage(name))
+    ]
     if not outages:
         return None
-    end_s, terms = max(one.observed_s for one in outages), result.terms
-    x = linear("seconds since the fault", [end_s], -BEFORE_S)
+    end_s, terms = max(one.observed_s for one in outages), result.wording
+    x = linear_axis("seconds since the fault", [end_s], -TIMELINE_LEAD_S)
     # Scale the y axis to twice the normal order rate. The burst of orders after a
     # recovery is clipped, because it would dwarf the other bars.
-    usual = max(1, round(max(one.trial.offered_orders_per_s for one in outages)))
+    offered_rate = max(1, round(max(one.trial.offered_orders_per_s for one in outages)))
     has_series = any(one.trial.goodput_per_second for one in outages)
-    ticks = [(0.0, "0"), (usual, f"{usual:,}")] if has_series else [(0.0, " ")]
+    ticks = (
+        [(0.0, "0"), (offered_rate, f"{offered_rate:,}")]
+        if has_series
+        else [(0.0, " ")]
+    )
     plots, rows = [], []
     for outage in outages:
         name, title = outage.target.name, outage_cell(outage).text
         if outage.seconds is not None:
             title = f"outage {title}"
-        y = Axis(f"{name}: {title}", 0, 2 * usual, ticks)
+        y = Axis(f"{name}: {title}", 0, 2 * offered_rate, ticks)
         plots.append(plot := Plot(x, y, 44 if has_series else 16))
-        _shade(plot, outage, 0.0)
+        _shade_outage(plot, outage, 0.0)
         if outage.observed_s < end_s - 1:
-            plot.word((outage.observed_s + 0.5, 0), "not observed", dy=-3)
+            plot.text_label((outage.observed_s + 0.5, 0), "not observed", dy=-3)
         for second, count in outage.trial.goodput_per_second:
             at_s = second - outage.impact.at_s
-            if -BEFORE_S <= at_s <= outage.observed_s - 0.9:
+            if -TIMELINE_LEAD_S <= at_s <= outage.observed_s - 0.9:
                 ends = (at_s + 0.08, 0), (at_s + 0.92, min(count, plot.top))
-                plot.box(*ends, colours_of(result)[name], words=f"{count} {terms.many}")
+                plot.box(
+                    *ends, target_colours(result)[name], words=f"{count} {terms.many}"
+                )
                 rows.append([name, f"{at_s:.0f}", str(count)])
-    bars = f"Bars: {terms.many} completed per second, cut off at {2 * usual:,}. "
+    bars = f"Bars: {terms.many} completed per second, cut off at {2 * offered_rate:,}. "
     return published_chart(
         FAILURE_SVG,
         experiment_name(result, experiment),
@@ -263,15 +296,15 @@ def fault_chart(
     )
 
 
-def _shade(plot: Plot, outage: Outage, at_s: float) -> None:
+def _shade_outage(plot: Plot, outage: Outage, at_s: float) -> None:
     """Draw a vertical line for a fault at time `at_s`, and shade the outage that
     followed.
     """
-    what = f"{outage.fault.kind} {outage.fault.component}"
+    label = f"{outage.fault.kind} {outage.fault.component}"
     for from_s, to_s in outage.periods_s:
         left, right = (at_s + min(s, outage.observed_s) for s in (from_s, to_s))
-        plot.box((left, plot.bottom), (right, plot.top), HIT, 0.2, what)
-    plot.upright(at_s, plot.bottom, plot.top, HIT)
+        plot.box((left, plot.bottom), (right, plot.top), FAULT_COLOUR, 0.2, label)
+    plot.vertical_line(at_s, plot.bottom, plot.top, FAULT_COLOUR)
 
 
 def percentile_chart(result: RunResult, operation: str, load: str, title: str) -> Chart:
@@ -280,10 +313,10 @@ def percentile_chart(result: RunResult, operation: str, load: str, title: str) -
     which there are enough samples.
     """
     curves = {
-        target.name: pooled(target.at(load), operation).curve
-        for target in result.measured
+        target.name: pooled_latency(target.valid_trials_at(load), operation).curve
+        for target in result.measured_targets
     }
-    colours = colours_of(result)
+    colours = target_colours(result)
     plot, data = _percentile_plot(curves, colours, 330)
     return Chart(
         title,
@@ -300,60 +333,71 @@ def _percentile_plot(
     height_px: int,
 ) -> tuple[Plot, Table]:
     """Plot each target's (quantile, milliseconds) pairs, and list them in a table."""
-    told = [(name, q, ms) for name, curve in curves.items() for q, ms in curve]
-    far = max((_nines(q) for _, q, _ in told), default=1.0) * 1.03
+    points = [(name, q, ms) for name, curve in curves.items() for q, ms in curve]
+    max_nines = max((_count_nines(q) for _, q, _ in points), default=1.0) * 1.03
     # The label of p95 has room only on an axis that ends before p99.
-    labelled = NINES if far >= _nines(0.99) else (0.5, 0.9, 0.95)
-    ticks = [(_nines(q), f"{q * 100:g} %") for q in labelled if _nines(q) <= far]
+    labelled = QUANTILE_TICKS if max_nines >= _count_nines(0.99) else (0.5, 0.9, 0.95)
+    ticks = [
+        (_count_nines(q), f"{q * 100:g} %")
+        for q in labelled
+        if _count_nines(q) <= max_nines
+    ]
     plot = Plot(
-        Axis("percentile", 0, far, ticks),
-        logarithmic("latency, ms (log)", (ms for *_, ms in told)),
+        Axis("percentile", 0, max_nines, ticks),
+        logarithmic_axis("latency, ms (log)", (ms for *_, ms in points)),
         height_px,
     )
     for name, curve in curves.items():
-        plot.line([(_nines(q), ms) for q, ms in curve], colours[name], dots=6)
-    rows = [[name, f"{q * 100:g} %", number(ms)] for name, q, ms in told]
+        plot.line([(_count_nines(q), ms) for q, ms in curve], colours[name], dots=6)
+    rows = [[name, f"{q * 100:g} %", format_number(ms)] for name, q, ms in points]
     return plot, Table(("target", "percentile", "latency, ms"), rows)
 
 
-def _nines(quantile: float) -> float:
+def _count_nines(quantile: float) -> float:
     return -math.log10(1 - quantile)
 
 
 def cost_chart(result: RunResult) -> Chart:
     """Return a chart of the CPU milliseconds per order, by component."""
-    first, terms = result.load_names[0], result.terms
-    costs = {t.name: (t.at(first) or [t.shown])[0].cost for t in result.measured}
-    lacking = {t.name: t.unmetered for t in result.measured if t.unmetered}
-    known = {
+    first, terms = result.load_names[0], result.wording
+    costs = {
+        t.name: (t.valid_trials_at(first) or [t.representative_trial])[0].cost
+        for t in result.measured_targets
+    }
+    unmetered = {
+        t.name: t.unmetered_scope for t in result.measured_targets if t.unmetered_scope
+    }
+    components = {
         name: cost.components if cost else ()
         for name, cost in costs.items()
-        if cost or name in lacking
+        if cost or name in unmetered
     }
-    sums = [sum(p.cpu_ms_per_order or 0.0 for p in parts) for parts in known.values()]
+    sums = [
+        sum(p.cpu_ms_per_order or 0.0 for p in parts) for parts in components.values()
+    ]
     plot = Plot(
-        linear(f"CPU ms per {terms.one}", sums),
-        Axis("", 0, max(1, len(known)), ()),
-        56 * max(1, len(known)),
+        linear_axis(f"CPU ms per {terms.one}", sums),
+        Axis("", 0, max(1, len(components)), ()),
+        56 * max(1, len(components)),
     )
     roles: dict[str, str] = {}
     rows = []
-    for place, (name, parts) in enumerate(known.items()):
-        top, reached = len(known) - place, 0.0
+    for index, (name, parts) in enumerate(components.items()):
+        top, reached = len(components) - index, 0.0
         for part in parts:
             colour = roles.setdefault(part.role, PALETTE[len(roles) % len(PALETTE)])
             value = part.cpu_ms_per_order or 0.0
             ends = (reached, top - 0.45), (reached + value, top - 0.95)
-            plot.box(*ends, colour, words=f"{part.name}: {number(value)} ms")
+            plot.box(*ends, colour, words=f"{part.name}: {format_number(value)} ms")
             reached += value
             figures = part.cpu_s, part.cpu_ms_per_order, part.written_bytes_per_order
-            told = [*map(number, figures), number(part.rss_bytes / 1e6)]
-            rows.append([name, part.name, part.role, *told])
+            texts = [*map(format_number, figures), format_number(part.rss_bytes / 1e6)]
+            rows.append([name, part.name, part.role, *texts])
         label = name
-        if name in lacking:
-            rows.append([name, lacking[name], "", *[NOT_MEASURED] * 4])
-            label += f" ({NOT_MEASURED}: {lacking[name]})"
-        plot.word((0, top - 0.45), label, dy=-5)
+        if name in unmetered:
+            rows.append([name, unmetered[name], "", *[NOT_MEASURED] * 4])
+            label += f" ({NOT_MEASURED}: {unmetered[name]})"
+        plot.text_label((0, top - 0.45), label, dy=-5)
     return Chart(
         f"CPU per {terms.one}, by component",
         "CPU time in the baseline of the first trial, including idle CPU"
@@ -374,51 +418,54 @@ def timeline_chart(
     result: RunResult, target: TargetResult, trial: TrialResult
 ) -> Chart:
     """Return a chart of order latency and throughput over time, with faults marked."""
-    colour, terms = colours_of(result)[target.name], result.terms
+    colour, terms = target_colours(result)[target.name], result.wording
     ends = Axis("", 0, trial.load_s, ())
     counts = [count for _, count in trial.goodput_per_second]
-    x = linear("seconds since the start of the load", [trial.load_s / 1.05])
+    x = linear_axis("seconds since the start of the load", [trial.load_s / 1.05])
     above = Plot(
         ends,
-        logarithmic(
+        logarithmic_axis(
             f"{terms.one} latency, ms (log)", (ms for _, ms, _ in trial.order_points)
         ),
         150,
     )
-    below = Plot(x, linear(terms.rate, counts), 70)
+    below = Plot(x, linear_axis(terms.rate_unit, counts), 70)
     for outage in outages_of(target, trial):
-        _shade(above, outage, outage.impact.at_s)
-    seen = {}
+        _shade_outage(above, outage, outage.impact.at_s)
+    fault_keys = {}
     for outcome, its_colour in {"ok": colour, **OUTCOME_COLOURS}.items():
         points = [(at, ms) for at, ms, how in trial.order_points if how == outcome]
         if points:
-            seen["acknowledged" if outcome == "ok" else outcome] = its_colour
+            fault_keys["acknowledged" if outcome == "ok" else outcome] = its_colour
             size = 4 if outcome == "ok" else 7
             above.dots(points, its_colour, size, 0.7)
     for second, count in trial.goodput_per_second:
         below.box((second + 0.05, 0), (second + 0.95, count), colour, 0.55)
     if trial.blocks is not None:
-        seen["final blocks"] = GREY
+        fault_keys["final blocks"] = GREY
         high = max(counts, default=1) * 0.08
         for at_s in trial.blocks.final_s:
-            below.upright(at_s, 0, high, GREY)
+            below.vertical_line(at_s, 0, high, GREY)
     return Chart(
         f"{target.name}, trial {trial.number}",
         f"Each point is one {terms.one} at its intended start. Bars: {terms.many} "
         "completed per second. Shaded: the outage.",
-        legend(seen) + above.html(has_x=False) + below.html(),
+        legend(fault_keys) + above.html(has_x=False) + below.html(),
         Table(
             (
                 *("second", f"{terms.many} completed", f"{terms.many} started"),
                 *("of these not served", "slowest, ms"),
             ),
-            [[str(s), str(n), *_second(trial, s)] for s, n in trial.goodput_per_second],
+            [
+                [str(s), str(n), *_describe_second(trial, s)]
+                for s, n in trial.goodput_per_second
+            ],
         ),
     )
 
 
-def _second(trial: TrialResult, second: int) -> list[str]:
+def _describe_second(trial: TrialResult, second: int) -> list[str]:
     points = [p for p in trial.order_points if second <= p[0] < second + 1]
     slowest = max((ms for _, ms, _ in points), default=None)
     unserved = sum(outcome != "ok" for _, _, outcome in points)
-    return [str(len(points)), str(unserved), number(slowest)]
+    return [str(len(points)), str(unserved), format_number(slowest)]

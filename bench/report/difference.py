@@ -9,19 +9,19 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from chandlery.bench.analysis.metrics import Metric, values_of
+from chandlery.bench.analysis.metrics import Metric, metric_values
 from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.analysis.statistics import (
-    Finding,
-    Verdict,
-    compare,
+    ComparisonOutcome,
+    MedianComparison,
+    compare_medians,
 )
-from chandlery.bench.report.ratios import FINDINGS
-from chandlery.bench.results.allowance import ALLOWANCE
+from chandlery.bench.report.ratios import OUTCOME_LABELS
+from chandlery.bench.results.allowance import ALLOWANCE_KEY
 from chandlery.bench.results.document import (
-    number,
+    format_number,
 )
-from chandlery.bench.results.folder import restored
+from chandlery.bench.results.folder import from_json_data
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.shop import SHOP
 
@@ -30,7 +30,7 @@ VOLATILE_FACTS = ("disk_free_bytes", "load_average_1min", "fsync_ms")
 
 
 @dataclass(frozen=True, slots=True)
-class Difference:
+class RunDifference:
     """The comparison of two runs, a and b, for one metric, target and load. The ratio
     in `verdict` is b divided by a.
     """
@@ -38,7 +38,7 @@ class Difference:
     target: str
     load: str
     metric: Metric
-    verdict: Verdict
+    verdict: MedianComparison
     trials: int = 0  # the smaller of the two runs' trial counts
     label: str = ""
     """The metric's label in a user's workload. The shop's metrics go by their names."""
@@ -46,79 +46,89 @@ class Difference:
     @property
     def is_worse(self) -> bool:
         """Whether the second run (b) is significantly worse than the first (a)."""
-        worse = Finding.LOWER if self.metric.more_is_better else Finding.HIGHER
+        worse = (
+            ComparisonOutcome.LOWER
+            if self.metric.more_is_better
+            else ComparisonOutcome.HIGHER
+        )
         return self.verdict.finding is worse
 
     @property
     def sentence(self) -> str:
         """A one-line description of the comparison."""
         label = self.label or self.metric.name.replace("_", " ")
-        what = f"{self.target}, {self.load} load, {label}"
-        ratio, inside = number(self.verdict.point), self.verdict.interval
-        if inside is None:
-            return f"{what}: {ratio} times; too few trials for a confidence interval"
-        where = f"[{number(inside.low)}, {number(inside.high)}]"
-        if not self.verdict.is_claim:
-            return f"{what}: {FINDINGS[self.verdict.finding]}; ratio in {where}"
+        subject = f"{self.target}, {self.load} load, {label}"
+        ratio, interval = format_number(self.verdict.point), self.verdict.interval
+        if interval is None:
+            return f"{subject}: {ratio} times; too few trials for a confidence interval"
+        where = f"[{format_number(interval.low)}, {format_number(interval.high)}]"
+        if not self.verdict.is_significant:
+            return (
+                f"{subject}: {OUTCOME_LABELS[self.verdict.finding]}; ratio in {where}"
+            )
         good = "worse" if self.is_worse else "better"
-        return f"{what}: {ratio} times, {good}; ratio in {where}"
+        return f"{subject}: {ratio} times, {good}; ratio in {where}"
 
 
-def differences(a: RunResult, b: RunResult) -> list[Difference]:
+def metric_differences(a: RunResult, b: RunResult) -> list[RunDifference]:
     """Compute the ratio b/a of each metric that both runs have at the same load. Runs
     that measured different operations have no metric in common.
     """
-    if _operations(a.workload) != _operations(b.workload):
+    if _counted_operations_key(a.workload) != _counted_operations_key(b.workload):
         return []
-    found = []
+    results = []
     margin = a.scenario.trials.equivalence_ratio
-    ours = {target.name: target for target in b.targets}
+    later_targets = {target.name: target for target in b.targets}
     for target in a.targets:
-        other = ours.get(target.name)
+        other = later_targets.get(target.name)
         if other is None:
             continue
         for load in a.load_names:
             # A load defined as a fraction of the maximum throughput is comparable only
             # if both runs found the same maximum.
             knees = target.knee_sessions_per_s, other.knee_sessions_per_s
-            if load not in a.shared_loads and knees[0] != knees[1]:
+            if load not in a.shared_load_names and knees[0] != knees[1]:
                 continue
             for metric in a.compared_metrics:
-                before = values_of(target.at(load), metric)
-                after = values_of(other.at(load), metric)
+                before = metric_values(target.valid_trials_at(load), metric)
+                after = metric_values(other.valid_trials_at(load), metric)
                 if before and after:
-                    verdict = compare(after, before, margin)
+                    verdict = compare_medians(after, before, margin)
                     fewer = min(len(before), len(after))
                     label = "" if a.workload.is_builtin else metric.words
-                    found.append(
-                        Difference(target.name, load, metric, verdict, fewer, label)
+                    results.append(
+                        RunDifference(target.name, load, metric, verdict, fewer, label)
                     )
-    return found
+    return results
 
 
-def _operations(workload: WorkloadProfile) -> tuple[bool, set[str]]:
+def _counted_operations_key(workload: WorkloadProfile) -> tuple[bool, set[str]]:
     return workload.is_builtin, {*workload.counted}
 
 
-def conditions(a: Mapping[str, Any], b: Mapping[str, Any]) -> list[str]:
+def manifest_differences(a: Mapping[str, Any], b: Mapping[str, Any]) -> list[str]:
     """Describe each difference between two manifests in one line."""
     lines = []
     if a.get("scenario_source") != b.get("scenario_source"):
         settings = [dict(manifest.get("scenario", {})) for manifest in (a, b)]
         workloads = [_workload_facts(one.pop("workload", None)) for one in settings]
-        lines += _fields("workload", *workloads) + _fields("scenario", *settings)
+        lines += _field_differences("workload", *workloads) + _field_differences(
+            "scenario", *settings
+        )
         lines = lines or ["scenario: the same settings in another text"]
-    for name in ("seed", "targets", ALLOWANCE):
+    for name in ("seed", "targets", ALLOWANCE_KEY):
         if a.get(name) != b.get(name):
             lines.append(f"{name}: {a.get(name)} and {b.get(name)}")
-    lines += _fields("package", a.get("packages", {}), b.get("packages", {}))
-    lines += _fields("machine", a.get("machine", {}), b.get("machine", {}))
+    lines += _field_differences("package", a.get("packages", {}), b.get("packages", {}))
+    lines += _field_differences("machine", a.get("machine", {}), b.get("machine", {}))
     return lines
 
 
 def _workload_facts(stored: Mapping[str, Any] | None) -> dict[str, str]:
     """Return what identifies the workload of a manifest's scenario, as text."""
-    workload: WorkloadProfile = restored(WorkloadProfile, stored) if stored else SHOP
+    workload: WorkloadProfile = (
+        from_json_data(WorkloadProfile, stored) if stored else SHOP
+    )
     if workload.is_builtin:
         return {"name": workload.name}
     return {
@@ -132,7 +142,9 @@ def _workload_facts(stored: Mapping[str, Any] | None) -> dict[str, str]:
     }
 
 
-def _fields(kind: str, a: Mapping[str, Any], b: Mapping[str, Any]) -> list[str]:
+def _field_differences(
+    kind: str, a: Mapping[str, Any], b: Mapping[str, Any]
+) -> list[str]:
     names = sorted({*a, *b} - set(VOLATILE_FACTS))
     return [
         f"{kind} {name}: {a.get(name, 'none')} and {b.get(name, 'none')}"

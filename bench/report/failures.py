@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from chandlery.bench.analysis.failover import experiments_of
+from chandlery.bench.analysis.failover import group_fault_experiments
 from chandlery.bench.analysis.faults import FaultTimeline
-from chandlery.bench.analysis.objective import Failure, added_up
+from chandlery.bench.analysis.objective import FailureCount, merge_failure_counts
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.terms import (
     operation_label,
@@ -24,27 +24,27 @@ from chandlery.bench.results.document import (
     NOT_AVAILABLE,
     Block,
     Cell,
-    Folded,
-    Group,
+    CollapsedDetails,
+    GroupHeading,
+    Paragraph,
     Row,
     Section,
     Table,
-    Text,
-    milliseconds,
+    format_milliseconds,
+    format_seconds,
     number_cell,
-    seconds,
 )
 
-OWN = "load generator: "
+GENERATOR_PREFIX = "load generator: "
 
 
-def unserved_of(target: TargetResult) -> list[Failure]:
+def total_failures(target: TargetResult) -> list[FailureCount]:
     """Sum the failed operations of a deployment's trials by reason. Failures in invalid
     trials are counted separately.
     """
-    return added_up(
+    return merge_failure_counts(
         failure
-        if all(gate.holds for gate in trial.gates)
+        if all(gate.passes for gate in trial.gates)
         else replace(failure, reason=f"{failure.reason}, in an INVALID trial")
         for trial in target.trials
         for failure in trial.failures
@@ -58,18 +58,18 @@ def failed_operations_section(result: RunResult) -> Section:
             *(
                 target.name,
                 operation_label(result.workload, failure.operation),
-                _why(failure),
+                _failure_reason_text(failure),
             ),
             *(f"{failure.quiet:,}", f"{failure.broken:,}"),
         ]
-        for target in result.measured
-        for failure in unserved_of(target)
+        for target in result.measured_targets
+        for failure in total_failures(target)
     ]
     header = (
         *("target", "operation", "reason"),
         *("before any fault", "after a fault"),
     )
-    meaning = Text(
+    meaning = Paragraph(
         "The reason is that of the last attempt. Operations that the load generator "
         "could not send are not counted against a target.",
         "soft",
@@ -78,15 +78,15 @@ def failed_operations_section(result: RunResult) -> Section:
     return Section("Failed operations", blocks, published=True)
 
 
-def _why(failure: Failure) -> str:
-    return OWN * failure.is_own + failure.reason
+def _failure_reason_text(failure: FailureCount) -> str:
+    return GENERATOR_PREFIX * failure.is_own + failure.reason
 
 
 def failures_section(result: RunResult) -> Section:
-    experiments, rows = experiments_of(result), list[Row]()
+    experiments, rows = group_fault_experiments(result), list[Row]()
     has_writes = bool(result.workload.writes)
     for experiment in experiments:
-        rows.append(Group(experiment_name(result, experiment)))
+        rows.append(GroupHeading(experiment_name(result, experiment)))
         rows += [
             [
                 name if one.trial.is_valid else f"{name} (INVALID)",
@@ -97,7 +97,7 @@ def failures_section(result: RunResult) -> Section:
                 *[lost_cell(one)] * has_writes,
                 *(f"{one.impact.buyers:,}", f"{one.impact.left:,}"),
                 f"{one.impact.blocked - one.impact.left:,}",
-                milliseconds(one.impact.longest_wait_ms),
+                format_milliseconds(one.impact.longest_wait_ms),
             ]
             for name, outages in experiment.outages.items()
             for one in outages
@@ -105,22 +105,22 @@ def failures_section(result: RunResult) -> Section:
     others = (charts.fault_chart(result, one) for one in experiments[1:])
     timelines = [
         charts.timeline_chart(result, target, trial)
-        for target in result.measured
-        for trial in target.with_faults or [target.shown]
+        for target in result.measured_targets
+        for trial in target.fault_trials or [target.representative_trial]
     ]
     blocks: list[Block] = [
         Table(_fault_header(result), rows, sortable=False),
-        Text(_fault_meaning(result) if rows else "", "soft"),
+        Paragraph(_fault_table_note(result) if rows else "", "soft"),
         *(replace(chart, file="") for chart in others if chart is not None),
-        Folded("Availability by request", [_fault_table(result)]),
-        Folded(f"Every {result.terms.one} over time", timelines),
-        Folded("Blocks", [_block_table(result)]),
+        CollapsedDetails("Availability by request", [_fault_table(result)]),
+        CollapsedDetails(f"Every {result.wording.one} over time", timelines),
+        CollapsedDetails("Blocks", [_block_table(result)]),
     ]
     return Section("Failures" if rows else "Timelines", blocks, published=True)
 
 
 def _fault_header(result: RunResult) -> Sequence[str]:
-    terms, counts = result.terms, (result.terms.many, "not served")
+    terms, counts = result.wording, (result.wording.many, "not served")
     if result.workload.is_builtin:
         counts = "buyers", "without an order"
     return (
@@ -131,8 +131,11 @@ def _fault_header(result: RunResult) -> Sequence[str]:
     )
 
 
-def _fault_meaning(result: RunResult) -> str:
-    slo, terms = milliseconds(result.scenario.objective.order_latency_ms), result.terms
+def _fault_table_note(result: RunResult) -> str:
+    slo, terms = (
+        format_milliseconds(result.scenario.objective.order_latency_ms),
+        result.wording,
+    )
     missed = f"{terms.many} failed or took over {slo}"
     if result.workload.is_builtin:
         missed = f"buyers got no order or waited over {slo}"
@@ -149,13 +152,13 @@ def _fault_table(result: RunResult) -> Table:
     """Return a table of each fault's effect on requests and sessions."""
     rows: list[Row] = [
         _fault_row(f"{target.name}, trial {trial.number}", fault)
-        for target in result.measured
-        for trial in target.with_faults
+        for target in result.measured_targets
+        for trial in target.fault_trials
         for fault in trial.faults
     ]
     header = (
         *("target", "fault", "role", "down for", "requests failed", "last failure"),
-        *("99 % succeed", "p99 is normal", f"slowest {result.terms.one}"),
+        *("99 % succeed", "p99 is normal", f"slowest {result.wording.one}"),
         *("sessions served", "worst second", "worst 10 s", "worst 60 s"),
     )
     return Table(header, rows)
@@ -169,11 +172,14 @@ def _fault_row(name: str, fault: FaultTimeline) -> Row:
     last_s = None if fault.last_failure_s is None else fault.last_failure_s - asked_s
     return [
         *(name, f"{fault.kind} {fault.component}", fault.role),
-        Cell(seconds(down_s), down_s),
+        Cell(format_seconds(down_s), down_s),
         Cell(f"{fault.requests_failed:,}", fault.requests_failed),
-        Cell("none" if last_s is None else f"after {seconds(last_s)}", last_s or 0.0),
-        _recovered(recovery.availability_rto_s if recovery else None),
-        _recovered(recovery.performance_rto_s if recovery else None),
+        Cell(
+            "none" if last_s is None else f"after {format_seconds(last_s)}",
+            last_s or 0.0,
+        ),
+        _recovery_cell(recovery.availability_rto_s if recovery else None),
+        _recovery_cell(recovery.performance_rto_s if recovery else None),
         time_cell(fault.slowest_order_ms),
         Cell(f"{fault.shoppers_served:,} of {fault.shoppers:,}", fault.shoppers_served),
         share_cell(fault.worst_second_share),
@@ -182,15 +188,20 @@ def _fault_row(name: str, fault: FaultTimeline) -> Row:
     ]
 
 
-def _recovered(value: float | None) -> Cell:
+def _recovery_cell(value: float | None) -> Cell:
     if value is None:
         return Cell("not observed", float("1e9"), "bad")
-    return Cell("immediately" if value == 0 else f"after {seconds(value)}", value)
+    return Cell(
+        "immediately" if value == 0 else f"after {format_seconds(value)}", value
+    )
 
 
 def _block_table(result: RunResult) -> Table:
     """Return a table of each chain's block statistics."""
-    known = [(target.name, target.shown.blocks) for target in result.measured]
+    block_statistics = [
+        (target.name, target.representative_trial.blocks)
+        for target in result.measured_targets
+    ]
     header = (
         *("chain", "blocks", "median interval", "longest gap", "began"),
         *("transactions", "most in a block"),
@@ -198,11 +209,14 @@ def _block_table(result: RunResult) -> Table:
     rows: list[Row] = [
         [
             *(name, number_cell(len(blocks.final_s))),
-            *(seconds(blocks.median_interval_s), seconds(blocks.longest_gap_s)),
-            f"at {seconds(blocks.longest_gap_from_s)}",
+            *(
+                format_seconds(blocks.median_interval_s),
+                format_seconds(blocks.longest_gap_s),
+            ),
+            f"at {format_seconds(blocks.longest_gap_from_s)}",
             *(number_cell(blocks.transactions), number_cell(blocks.largest)),
         ]
-        for name, blocks in known
+        for name, blocks in block_statistics
         if blocks is not None
     ]
     return Table(header, rows)

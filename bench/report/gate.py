@@ -17,33 +17,33 @@ many trials are needed.
 import dataclasses
 from dataclasses import dataclass
 
-from chandlery.bench.analysis.advice import at_fixed_loads
-from chandlery.bench.analysis.objective import Served
+from chandlery.bench.analysis.advice import fixed_rate_trials
+from chandlery.bench.analysis.objective import ServiceTotals
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import (
-    Finding,
-    trials_to_tell,
+    ComparisonOutcome,
+    estimate_trials_needed,
 )
 from chandlery.bench.analysis.terms import (
     unaudited_writes,
     why_not_audited,
 )
 from chandlery.bench.analysis.trial import TrialResult
-from chandlery.bench.errors import BenchError, Exit
-from chandlery.bench.report.difference import Difference, differences
+from chandlery.bench.errors import BenchError, ExitCode
+from chandlery.bench.report.difference import RunDifference, metric_differences
 from chandlery.bench.results.document import (
-    listed,
-    milliseconds,
-    percent,
-    plural,
+    format_count,
+    format_milliseconds,
+    format_percent,
+    join_with_and,
 )
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.shop import SHOP
 
-TOO_FEW = "cannot be decided with"
+TOO_FEW_TRIALS_PHRASE = "cannot be decided with"
 
 
-PRIMARY = {
+METRIC_BY_PRIMARY_NAME = {
     "place_order_latency_ms": "order_latency_ms_p50",
     "browse_latency_ms": "browse_latency_ms_p50",
     "goodput_orders_per_s": "goodput_orders_per_s",
@@ -53,7 +53,7 @@ PRIMARY = {
 
 
 @dataclass(frozen=True, slots=True)
-class Condition:
+class GateCondition:
     """One pass/fail condition of `chandlery bench gate`. `holds` is None if the data
     cannot decide the condition. `failure` is the exit code to use if the condition
     fails.
@@ -62,61 +62,64 @@ class Condition:
     name: str
     holds: bool | None
     detail: str
-    failure: Exit
+    failure: ExitCode
 
     @property
-    def takes_trials(self) -> bool:
+    def needs_more_trials(self) -> bool:
         """Whether more trials would decide the condition."""
-        return self.holds is None and TOO_FEW in self.detail
+        return self.holds is None and TOO_FEW_TRIALS_PHRASE in self.detail
 
 
-def conditions_of(
+def evaluate_gate(
     result: RunResult, earlier: RunResult | None, allow_unaudited: bool = False
-) -> list[Condition]:
+) -> list[GateCondition]:
     """Evaluate the pass/fail conditions of `chandlery bench gate` for a run."""
-    found = []
+    conditions = []
     for target in result.targets:
-        found.append(_measured(result, target))
-        unaudited = _unaudited(result, target, allow_unaudited)
+        conditions.append(_measurement_condition(result, target))
+        unaudited = _unaudited_condition(result, target, allow_unaudited)
         if result.workload.audited:
-            found.append(_checked(target))
-        found += filter(None, [unaudited])
-        found += [
-            _objective(result, target.name, trial)
-            for trial in at_fixed_loads(result, target)
+            conditions.append(_correctness_condition(target))
+        conditions += filter(None, [unaudited])
+        conditions += [
+            _slo_condition(result, target.name, trial)
+            for trial in fixed_rate_trials(result, target)
         ]
     if earlier is not None:
-        found += _no_worse(result, earlier)
-    return found
+        conditions += _regression_conditions(result, earlier)
+    return conditions
 
 
-def exit_code_of(conditions: list[Condition]) -> Exit:
+def gate_exit_code(conditions: list[GateCondition]) -> ExitCode:
     """Return the exit code of `chandlery bench gate`. A failed check takes precedence
     over invalid measurements and undecided conditions.
     """
     failures = {c.failure for c in conditions if c.holds is False}
-    if Exit.CHECK_FAILED in failures:
-        return Exit.CHECK_FAILED
+    if ExitCode.CHECK_FAILED in failures:
+        return ExitCode.CHECK_FAILED
     if all(condition.holds for condition in conditions):
-        return Exit.OK
-    return Exit.INVALID_MEASUREMENT
+        return ExitCode.OK
+    return ExitCode.INVALID_MEASUREMENT
 
 
-def _measured(result: RunResult, target: TargetResult) -> Condition:
+def _measurement_condition(result: RunResult, target: TargetResult) -> GateCondition:
     names = dict.fromkeys([*result.load_names, *(t.load_name for t in target.trials)])
-    lacking = [name for name in names if not target.at(name)]
+    missing_loads = [name for name in names if not target.valid_trials_at(name)]
     detail = "a valid trial at every load"
     if target.missing is not None:
         detail = target.missing
-    elif lacking:
-        detail = f"no valid trial at: {', '.join(lacking)}"
+    elif missing_loads:
+        detail = f"no valid trial at: {', '.join(missing_loads)}"
     elif target.is_sweep_aborted:
         detail = "the load sweep was aborted"
-    name, holds = f"{target.name} measured", not (lacking or target.is_sweep_aborted)
-    return Condition(name, holds, detail, Exit.INVALID_MEASUREMENT)
+    name, holds = (
+        f"{target.name} measured",
+        not (missing_loads or target.is_sweep_aborted),
+    )
+    return GateCondition(name, holds, detail, ExitCode.INVALID_MEASUREMENT)
 
 
-def _checked(target: TargetResult) -> Condition:
+def _correctness_condition(target: TargetResult) -> GateCondition:
     failed = [
         f"{check.name} ({check.detail})"
         for trial in target.trials
@@ -124,52 +127,58 @@ def _checked(target: TargetResult) -> Condition:
         if check.passed is False
     ]
     detail = "; ".join(failed) or f"every check of {len(target.trials)} trial(s) passed"
-    return Condition(f"{target.name} checks", not failed, detail, Exit.CHECK_FAILED)
+    return GateCondition(
+        f"{target.name} checks", not failed, detail, ExitCode.CHECK_FAILED
+    )
 
 
-def _unaudited(
+def _unaudited_condition(
     result: RunResult, target: TargetResult, is_allowed: bool
-) -> Condition | None:
+) -> GateCondition | None:
     """Return the condition for a target that was not audited, or None if it was. It is
     undecided, unless that is allowed or there are no writes to lose.
     """
     reason = why_not_audited(result.workload)
     if names := not reason and unaudited_writes(result.workload):
         # The workload excludes these writes from its audit on purpose.
-        reason, is_allowed = listed(names), True
+        reason, is_allowed = join_with_and(names), True
     if not reason:
         return None
     holds = is_allowed or not result.workload.writes or None
     detail = f"not audited: {reason}"
     if holds is None:
         detail += "; add a read-back, or pass --allow-unaudited"
-    return Condition(f"{target.name} audit", holds, detail, Exit.INVALID_MEASUREMENT)
-
-
-def _objective(result: RunResult, name: str, trial: TrialResult) -> Condition:
-    asked, found = result.scenario.objective, trial.objective
-    quantile = f"p{asked.order_quantile * 100:g}"
-    orders = result.terms.count(found.orders.count)
-    sessions = plural(found.visits.count, "session")
-    detail = (
-        f"{_served(found.orders, orders, quantile)}; "
-        f"{_served(found.visits, sessions, quantile)}; SLO: "
-        f"{percent(asked.success_share)}, {quantile} within "
-        f"{milliseconds(asked.order_latency_ms)}"
+    return GateCondition(
+        f"{target.name} audit", holds, detail, ExitCode.INVALID_MEASUREMENT
     )
-    if found.held is None:
-        detail = "; ".join(found.misses)
+
+
+def _slo_condition(result: RunResult, name: str, trial: TrialResult) -> GateCondition:
+    slo, slo_result = result.scenario.objective, trial.objective
+    quantile = f"p{slo.order_quantile * 100:g}"
+    orders = result.wording.count(slo_result.orders.count)
+    sessions = format_count(slo_result.visits.count, "session")
+    detail = (
+        f"{_describe_totals(slo_result.orders, orders, quantile)}; "
+        f"{_describe_totals(slo_result.visits, sessions, quantile)}; SLO: "
+        f"{format_percent(slo.success_share)}, {quantile} within "
+        f"{format_milliseconds(slo.order_latency_ms)}"
+    )
+    if slo_result.held is None:
+        detail = "; ".join(slo_result.misses)
     name = f"{name} objective, trial {trial.number}"
-    return Condition(name, found.held, detail, Exit.CHECK_FAILED)
+    return GateCondition(name, slo_result.held, detail, ExitCode.CHECK_FAILED)
 
 
-def _served(served: Served, total: str, quantile: str) -> str:
-    text = f"{percent(served.share)} of {total} served"
+def _describe_totals(served: ServiceTotals, total: str, quantile: str) -> str:
+    text = f"{format_percent(served.share)} of {total} served"
     waited = served.quantile_ms
-    return text if waited is None else f"{text}, {quantile} {milliseconds(waited)}"
+    return (
+        text if waited is None else f"{text}, {quantile} {format_milliseconds(waited)}"
+    )
 
 
-def _settings(result: RunResult) -> object:
+def _comparable_settings(result: RunResult) -> object:
     """Return what must be equal in two runs for `gate` to compare them. The code of a
     user's workload may differ, because its changes are what the gate tests.
     """
@@ -178,56 +187,62 @@ def _settings(result: RunResult) -> object:
     return dataclasses.replace(result.scenario, source="", workload=SHOP)
 
 
-def _no_worse(result: RunResult, earlier: RunResult) -> list[Condition]:
-    if _mix(result.workload) != _mix(earlier.workload):
+def _regression_conditions(
+    result: RunResult, earlier: RunResult
+) -> list[GateCondition]:
+    if _operation_mix(result.workload) != _operation_mix(earlier.workload):
         raise BenchError(
             "the two runs are of different workloads: their operations or weights "
             "differ; compare them with: chandlery bench diff"
         )
-    if _settings(result) != _settings(earlier):
+    if _comparable_settings(result) != _comparable_settings(earlier):
         raise BenchError(
             "the two runs are of different scenarios: their figures answer different "
             "questions; compare them with: chandlery bench diff"
         )
-    found = differences(earlier, result)
-    declared = {PRIMARY.get(name) for name in result.scenario.primary}
-    if PRIMARY["browse_latency_ms"] in declared:
+    changes = metric_differences(earlier, result)
+    declared = {METRIC_BY_PRIMARY_NAME.get(name) for name in result.scenario.primary}
+    if METRIC_BY_PRIMARY_NAME["browse_latency_ms"] in declared:
         reads = {*result.workload.names} - {*result.workload.writes}
         declared |= {m.name for m in result.compared_metrics if m.operation in reads}
-    primary = declared & {d.metric.name for d in found} or {
-        d.metric.name for d in found
+    primary = declared & {d.metric.name for d in changes} or {
+        d.metric.name for d in changes
     }
     conditions = [
         condition
-        for difference in found
-        for condition in [_compared(result, difference)]
+        for difference in changes
+        for condition in [_regression_condition(result, difference)]
         if condition.holds is not None or difference.metric.name in primary
     ]
     for target in result.targets:
-        if target.unmetered and "cpu_ms_per_order" in declared:
+        if target.unmetered_scope and "cpu_ms_per_order" in declared:
             cpu = result.metrics["cpu_ms_per_order"]
             label = cpu.name if result.workload.is_builtin else cpu.words
             name, detail = f"{target.name} no worse: {label}", "not measured"
-            conditions.append(Condition(name, None, detail, Exit.INVALID_MEASUREMENT))
-        if not any(difference.target == target.name for difference in found):
             conditions.append(
-                Condition(
+                GateCondition(name, None, detail, ExitCode.INVALID_MEASUREMENT)
+            )
+        if not any(difference.target == target.name for difference in changes):
+            conditions.append(
+                GateCondition(
                     f"{target.name} no worse",
                     None,
                     "one of the two runs has no valid trial of it to compare",
-                    Exit.INVALID_MEASUREMENT,
+                    ExitCode.INVALID_MEASUREMENT,
                 )
             )
     return conditions
 
 
-def _mix(workload: WorkloadProfile) -> tuple[object, ...]:
+def _operation_mix(workload: WorkloadProfile) -> tuple[object, ...]:
     if workload.is_builtin:
         return ()
     return tuple(sorted(workload.operations, key=lambda one: one.name))
 
 
-def _compared(result: RunResult, difference: Difference) -> Condition:
+def _regression_condition(
+    result: RunResult, difference: RunDifference
+) -> GateCondition:
     """Return the condition that one metric did not get worse between two runs.
 
     The condition fails if the metric is significantly worse. It holds if the metric is
@@ -246,12 +261,12 @@ def _compared(result: RunResult, difference: Difference) -> Condition:
         worst = verdict.interval.high
         if difference.metric.more_is_better:
             worst = 1 / verdict.interval.low if verdict.interval.low else margin + 1
-        if worst <= margin or verdict.finding is not Finding.UNDISTINGUISHED:
+        if worst <= margin or verdict.finding is not ComparisonOutcome.UNDISTINGUISHED:
             holds = True
     if holds is None:
-        needed = trials_to_tell(verdict, difference.trials, margin)
+        needed = estimate_trials_needed(verdict, difference.trials, margin)
         detail += (
-            f"; {TOO_FEW} {plural(difference.trials, 'trial')}, it takes "
-            f"{'about ' * (verdict.interval is not None)}{needed} in both runs"
+            f"; {TOO_FEW_TRIALS_PHRASE} {format_count(difference.trials, 'trial')}, it "
+            f"takes {'about ' * (verdict.interval is not None)}{needed} in both runs"
         )
-    return Condition(name, holds, detail, Exit.CHECK_FAILED)
+    return GateCondition(name, holds, detail, ExitCode.CHECK_FAILED)

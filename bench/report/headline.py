@@ -7,42 +7,46 @@ import math
 from collections.abc import Callable, Sequence
 from statistics import median
 
-from chandlery.bench.analysis.failover import Experiment, Outage, experiments_of
-from chandlery.bench.analysis.metrics import (
-    BY_NAME,
-    METERED,
-    interval_of,
-    metrics_of,
-    values_of,
+from chandlery.bench.analysis.failover import (
+    FaultExperiment,
+    Outage,
+    group_fault_experiments,
 )
-from chandlery.bench.analysis.run import CROWDED_SHARE, RunResult, TargetResult
-from chandlery.bench.analysis.sweep import by_rate
+from chandlery.bench.analysis.metrics import (
+    METRICS_BY_NAME,
+    SUMMED_METRIC_NAMES,
+    metric_median_interval,
+    metric_values,
+    workload_metrics,
+)
+from chandlery.bench.analysis.run import BUSY_MACHINE_SHARE, RunResult, TargetResult
+from chandlery.bench.analysis.sweep import probes_by_rate
 from chandlery.bench.analysis.terms import (
     capitalized,
-    terms_of,
+    workload_wording,
 )
 from chandlery.bench.analysis.trial import TrialResult
-from chandlery.bench.report.ratios import bracketed
+from chandlery.bench.report.ratios import format_interval
 from chandlery.bench.report.throughput import (
+    bottleneck_cell,
     latency_limits,
-    limit_cell,
     per_server_cell,
     servers_cell,
     throughput_cell,
 )
-from chandlery.bench.report.trust import trust_of
-from chandlery.bench.results.descriptor import PLACE
+from chandlery.bench.report.trust import trust_assumptions
+from chandlery.bench.results.descriptor import SITE_ROLE
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
     NOT_MEASURED,
     Cell,
-    Group,
+    GroupHeading,
     Row,
     Table,
-    milliseconds,
-    number,
+    format_milliseconds,
+    format_number,
+    format_seconds,
     quantile_name,
-    seconds,
 )
 from chandlery.bench.workload.fault_kinds import KIND_BY_NAME, MACHINE_LOSS
 
@@ -54,26 +58,30 @@ REGION_FAULT_NAMES = {
 }
 SHORT_OUTAGE_S = 1.0
 """A shorter outage is shown with the longest stall, which the SLO may have hidden."""
-INVALID = Cell("invalid trial", None, "bad")
+INVALID_TRIAL_CELL = Cell("invalid trial", None, "bad")
 
 
 def headline_table(result: RunResult) -> Table:
     """Return the report's main table. A row is omitted if no deployment has a value for
     it.
     """
-    rows = [*_throughput(result), *_sweep_latency(result), *_steady_state(result)]
-    if experiments := experiments_of(result):
-        rows += _failure(result, experiments[0])
-        rows += _other_failures(result, experiments[1:])
-    rows += _group(
+    rows = [
+        *_throughput_rows(result),
+        *_sweep_latency_rows(result),
+        *_steady_state_rows(result),
+    ]
+    if experiments := group_fault_experiments(result):
+        rows += _failure_rows(result, experiments[0])
+        rows += _other_failure_rows(result, experiments[1:])
+    rows += _row_group(
         "By design, not measured",
-        _row(result, "Byzantine operators tolerated", _byzantine),
+        _target_row(result, "Byzantine operators tolerated", _byzantine_cell),
     )
     header = ["", *(target.name for target in result.targets)]
     return Table(header, rows, sortable=False, is_numeric=True)
 
 
-def _row(
+def _target_row(
     result: RunResult, label: str, cell: Callable[[TargetResult], Cell | str | None]
 ) -> Row | None:
     cells = [cell(target) for target in result.targets]
@@ -82,69 +90,79 @@ def _row(
     return [label, *(NOT_AVAILABLE if one is None else one for one in cells)]
 
 
-def _group(title: str, *rows: Row | None) -> list[Row]:
-    found = [row for row in rows if row is not None]
-    return [Group(title), *found] if found else []
+def _row_group(title: str, *rows: Row | None) -> list[Row]:
+    present_rows = [row for row in rows if row is not None]
+    return [GroupHeading(title), *present_rows] if present_rows else []
 
 
-def _byzantine(target: TargetResult) -> str | None:
-    return None if target.descriptor is None else trust_of(target.descriptor).liar
+def _byzantine_cell(target: TargetResult) -> str | None:
+    return (
+        None if target.descriptor is None else trust_assumptions(target.descriptor).liar
+    )
 
 
 # Table rows on throughput
 
 
-def _throughput(result: RunResult) -> list[Row]:
+def _throughput_rows(result: RunResult) -> list[Row]:
     name = quantile_name(result.scenario.sweep_objective.order_quantile)
 
     def within(latency_ms: float) -> Row | None:
-        label = f"{name} within {milliseconds(latency_ms)}"
-        return _row(result, label, lambda t: throughput_cell(result, t, latency_ms))
+        label = f"{name} within {format_milliseconds(latency_ms)}"
+        return _target_row(
+            result, label, lambda t: throughput_cell(result, t, latency_ms)
+        )
 
-    title = f"Maximum sustained throughput, {result.terms.rate}"
+    title = f"Maximum sustained throughput, {result.wording.rate_unit}"
     limits = latency_limits(result)
     if not result.allowance.method:
         title += ", not ranked"
     elif result.allowance.cores < 1:
         limits = limits[-1:]  # A fraction of a core lengthens every latency.
-    return _group(
+    return _row_group(
         title,
         *map(within, limits),
-        _row(result, "Servers", servers_cell),
-        _row(result, "Per server", lambda t: per_server_cell(result, t)),
-        _row(result, "Limited by", lambda t: limit_cell(result, t)),
+        _target_row(result, "Servers", servers_cell),
+        _target_row(result, "Per server", lambda t: per_server_cell(result, t)),
+        _target_row(result, "Limited by", lambda t: bottleneck_cell(result, t)),
     )
 
 
 # Table rows on latency and resource use
 
 
-def _sweep_latency(result: RunResult) -> list[Row]:
+def _sweep_latency_rows(result: RunResult) -> list[Row]:
     """Return fallback table rows for order latency.
 
     The rows are needed only if the fixed-rate trials yielded no p99 latency. The values
     come from the search for the maximum throughput, at its first request rate. A sweep
     under a CPU allowance has no comparable latencies.
     """
-    knee, first = result.scenario.knee, result.load_names[0]
-    p99 = BY_NAME["order_latency_ms_p99"]
-    has_p99 = any(values_of(target.at(first), p99) for target in result.measured)
-    if knee is None or has_p99 or result.allowance.method:
+    sweep, first = result.scenario.knee, result.load_names[0]
+    p99 = METRICS_BY_NAME["order_latency_ms_p99"]
+    has_p99 = any(
+        metric_values(target.valid_trials_at(first), p99)
+        for target in result.measured_targets
+    )
+    if sweep is None or has_p99 or result.allowance.method:
         return []
 
     def row(quantile: float, field: str) -> Row | None:
         def cell(target: TargetResult) -> str | None:
-            probes = by_rate(target.probes).get(knee.start_sessions_per_s, [])
+            probes = probes_by_rate(target.probes).get(sweep.start_sessions_per_s, [])
             values = [getattr(probe, field) for probe in probes if probe.is_valid]
-            return number(median(values)) if values and None not in values else None
+            return (
+                format_number(median(values)) if values and None not in values else None
+            )
 
-        label = f"{result.terms.subject} latency {quantile_name(quantile)}, ms"
-        return _row(result, label, cell)
+        label = f"{result.wording.subject} latency {quantile_name(quantile)}, ms"
+        return _target_row(result, label, cell)
 
     quantile = result.scenario.sweep_objective.order_quantile
-    rate = knee.start_sessions_per_s * result.scenario.orders_per_session
-    return _group(
-        f"At {number(rate)} {result.terms.rate}, the first rate of the sweep",
+    rate = sweep.start_sessions_per_s * result.scenario.orders_per_session
+    return _row_group(
+        f"At {format_number(rate)} {result.wording.rate_unit}, the first rate of the "
+        "sweep",
         row(0.5, "order_p50_ms"),
         row(quantile, "order_quantile_ms") if quantile > 0.5 else None,
     )
@@ -158,21 +176,25 @@ def median_cell(trials: Sequence[TrialResult], metric_name: str) -> str | None:
     """
     if not trials:
         return None
-    (metric,) = (m for m in metrics_of(trials[0].workload) if m.name == metric_name)
-    values = values_of(trials, metric)
+    (metric,) = (
+        m for m in workload_metrics(trials[0].workload) if m.name == metric_name
+    )
+    values = metric_values(trials, metric)
     if not values or len(values) < len(trials):
         return None
-    interval = interval_of(trials, metric)
-    return number(median(values)) + (f" {bracketed(interval)}" if interval else "")
+    interval = metric_median_interval(trials, metric)
+    return format_number(median(values)) + (
+        f" {format_interval(interval)}" if interval else ""
+    )
 
 
 def metric_cell(target: TargetResult, load: str, metric_name: str) -> str | None:
     """Format a target's median of a metric at a load, or say that the metric was not
     measured.
     """
-    if target.unmetered and metric_name in METERED:
+    if target.unmetered_scope and metric_name in SUMMED_METRIC_NAMES:
         return NOT_MEASURED
-    return median_cell(target.at(load), metric_name)
+    return median_cell(target.valid_trials_at(load), metric_name)
 
 
 def offered_per_s(trials: Sequence[TrialResult]) -> float:
@@ -180,45 +202,51 @@ def offered_per_s(trials: Sequence[TrialResult]) -> float:
     return median(t.offered_orders_per_s or t.goodput_orders_per_s for t in trials)
 
 
-def _steady_state(result: RunResult) -> list[Row]:
-    load = (result.shared_loads or result.load_names)[0]
-    trials = [trial for target in result.measured for trial in target.at(load)]
+def _steady_state_rows(result: RunResult) -> list[Row]:
+    load = (result.shared_load_names or result.load_names)[0]
+    trials = [
+        trial
+        for target in result.measured_targets
+        for trial in target.valid_trials_at(load)
+    ]
     if not trials:
         return []
 
     def row(name: str) -> Row | None:
         label = f"{result.metrics[name].words}, {result.metrics[name].unit}"
-        return _row(result, label, lambda target: metric_cell(target, load, name))
+        return _target_row(
+            result, label, lambda target: metric_cell(target, load, name)
+        )
 
     def count(target: TargetResult) -> Cell | str:
-        if valid := len(target.at(load)):
+        if valid := len(target.valid_trials_at(load)):
             return str(valid)
         return Cell("0" if target.trials else "not measured", None, "bad")
 
-    counts = {len(target.at(load)) for target in result.targets}
+    counts = {len(target.valid_trials_at(load)) for target in result.targets}
     title = _load_title(result, trials)
     if len(counts) == 1:
         title += f", median of {min(counts)} trials" if min(counts) > 1 else ", 1 trial"
-    all_kept_up = result.shared_loads and all(map(kept_up, trials))
+    all_kept_up = result.shared_load_names and all(map(kept_up_with_load, trials))
 
     def machine_use(target: TargetResult) -> Cell | None:
         if (share := target.machine_share(load)) is None:
             return None
-        tone = "note" * (share > CROWDED_SHARE)
+        tone = "note" * (share > BUSY_MACHINE_SHARE)
         return Cell(f"{min(share, 1) * 100:.0f} %", None, tone)
 
     median_row = row("order_latency_ms_p50")
     others = [metric for metric in result.metrics.values() if metric.operation]
     if result.workload.is_builtin and median_row:
         others = []
-    return _group(
+    return _row_group(
         title,
-        _row(result, "Valid trials", count) if len(counts) > 1 else None,
+        _target_row(result, "Valid trials", count) if len(counts) > 1 else None,
         None if all_kept_up else row("goodput_orders_per_s"),
         median_row,
         row("order_latency_ms_p99") or row("order_latency_ms_p95"),
         *(row(metric.name) for metric in others),
-        _row(result, "Machine's CPU in use", machine_use),
+        _target_row(result, "Machine's CPU in use", machine_use),
         row("idle_cores"),
         row("cpu_ms_per_order"),
         row("disk_kb_per_order"),
@@ -227,11 +255,11 @@ def _steady_state(result: RunResult) -> list[Row]:
 
 def _load_title(result: RunResult, trials: Sequence[TrialResult]) -> str:
     if not offered_per_s(trials):
-        return f"Without {result.terms.many}"
-    if not result.shared_loads:
+        return f"Without {result.wording.many}"
+    if not result.shared_load_names:
         return "At a share of each target's own maximum"
     varies = not result.scenario.loads and len(result.scenario.arrivals) > 1
-    rate = f"{number(offered_per_s(trials))} {result.terms.rate}"
+    rate = f"{format_number(offered_per_s(trials))} {result.wording.rate_unit}"
     return f"At {rate}{' on average' * varies}"
 
 
@@ -242,7 +270,7 @@ the measurement ends.
 """
 
 
-def kept_up(trial: TrialResult) -> bool:
+def kept_up_with_load(trial: TrialResult) -> bool:
     """Return whether orders were completed as fast as they were offered."""
     return trial.goodput_orders_per_s >= KEPT_UP_SHARE * trial.offered_orders_per_s
 
@@ -250,13 +278,13 @@ def kept_up(trial: TrialResult) -> bool:
 # Table rows on failures
 
 
-def experiment_name(result: RunResult, experiment: Experiment) -> str:
+def experiment_name(result: RunResult, experiment: FaultExperiment) -> str:
     """Return a title for a fault experiment, such as "Node failure". The title names
     the load level if the run has several.
     """
     name = FAULT_NAMES[experiment.kind]
     outages = [one for some in experiment.outages.values() for one in some]
-    if all(one.fault.role == PLACE for one in outages):
+    if all(one.fault.role == SITE_ROLE for one in outages):
         name = REGION_FAULT_NAMES.get(experiment.kind, name)
     durations = {
         f.duration_s for f in result.scenario.faults if f.kind == experiment.kind
@@ -279,29 +307,29 @@ def outage_cell(outage: Outage) -> Cell:
     target did not recover.
     """
     if not outage.impact.buyers:
-        return Cell(f"no {terms_of(outage.trial.workload).client} arrived")
-    observed = f"{number(outage.observed_s, 2)} s"
+        return Cell(f"no {workload_wording(outage.trial.workload).client} arrived")
+    observed = f"{format_number(outage.observed_s, 2)} s"
     if outage.is_only_slow:
         return Cell(f"still slow after {observed}", None, "note")
     if outage.seconds is None:
         return Cell(f"no recovery within {observed}", None, "bad")
     if outage.seconds >= SHORT_OUTAGE_S:
-        return Cell(seconds(outage.seconds))
-    return Cell(f"{seconds(outage.seconds)} ({stall_text(outage)})")
+        return Cell(format_seconds(outage.seconds))
+    return Cell(f"{format_seconds(outage.seconds)} ({stall_text(outage)})")
 
 
 def stall_text(outage: Outage) -> str:
     """Describe the longest stall, or the slowest order if no stall was stored."""
     if outage.longest_stall_s is None:
-        noun = terms_of(outage.trial.workload).one
-        return f"slowest {noun} {milliseconds(outage.impact.longest_wait_ms)}"
+        noun = workload_wording(outage.trial.workload).one
+        return f"slowest {noun} {format_milliseconds(outage.impact.longest_wait_ms)}"
     return f"longest stall {stall_cell(outage)}"
 
 
 def stall_cell(outage: Outage) -> str | None:
     """Format the longest time without a completed order, if it is known."""
     stall_s = outage.longest_stall_s
-    return None if stall_s is None else milliseconds(1000 * stall_s)
+    return None if stall_s is None else format_milliseconds(1000 * stall_s)
 
 
 def last_affected_cell(outage: Outage) -> str | None:
@@ -309,21 +337,25 @@ def last_affected_cell(outage: Outage) -> str | None:
     if outage.last_affected_s is None:
         return None
     return (
-        f"after {seconds(outage.last_affected_s)}" if outage.impact.blocked else "none"
+        f"after {format_seconds(outage.last_affected_s)}"
+        if outage.impact.blocked
+        else "none"
     )
 
 
-def fault_conditions(experiments: Sequence[Experiment]) -> str:
+def fault_conditions(experiments: Sequence[FaultExperiment]) -> str:
     """Describe the load and the number of trials, such as "at 16 orders/s, 1 trial"."""
     by_target = [some for one in experiments for some in one.outages.values()]
     rates = [
         o.impact.buyers / max(1.0, o.observed_s) for some in by_target for o in some
     ]
-    unit = terms_of(by_target[0][0].trial.workload).rate
-    return f"at {number(median(rates), 2)} {unit}, {_trial_count(by_target)}"
+    unit = workload_wording(by_target[0][0].trial.workload).rate_unit
+    return (
+        f"at {format_number(median(rates), 2)} {unit}, {_trial_count_text(by_target)}"
+    )
 
 
-def _trial_count(by_target: Sequence[Sequence[Outage]]) -> str:
+def _trial_count_text(by_target: Sequence[Sequence[Outage]]) -> str:
     counts = {sum(one.trial.is_valid for one in some) for some in by_target} - {0}
     if max(counts, default=1) == 1:
         return "1 trial"
@@ -337,19 +369,21 @@ def lost_cell(outage: Outage) -> Cell:
     """
     lost = outage.orders_lost
     if lost is None:
-        tone = "note" if outage.trial.not_audited else "bad"
-        return Cell(terms_of(outage.trial.workload).unaudited, None, tone)
+        tone = "note" if outage.trial.unaudited_reason else "bad"
+        return Cell(workload_wording(outage.trial.workload).unaudited, None, tone)
     return Cell(f"{lost:,}", None, "bad" if lost else "")
 
 
 def component_name(outage: Outage) -> str:
     """Return the name and role of the component into which the fault was injected."""
     fault = outage.fault
-    is_plain = fault.role in ("", PLACE) or fault.component.startswith(fault.role)
+    is_plain = fault.role in ("", SITE_ROLE) or fault.component.startswith(fault.role)
     return fault.component if is_plain else f"{fault.role} {fault.component}"
 
 
-WORST_BY: dict[Callable[[Outage], Cell | str | None], Callable[[Outage], float]] = {
+WORST_TRIAL_KEYS: dict[
+    Callable[[Outage], Cell | str | None], Callable[[Outage], float]
+] = {
     last_affected_cell: lambda o: math.inf if (s := o.last_affected_s) is None else s,
     stall_cell: lambda o: o.longest_stall_s or 0.0,
     # An unknown loss ranks between no loss and one lost order.
@@ -360,34 +394,39 @@ WORST_BY: dict[Callable[[Outage], Cell | str | None], Callable[[Outage], float]]
 
 def _outage_row(
     result: RunResult,
-    experiment: Experiment,
+    experiment: FaultExperiment,
     label: str,
     cell: Callable[[Outage], Cell | str | None],
 ) -> Row | None:
-    figure = WORST_BY.get(cell, lambda _: 0.0)
+    figure = WORST_TRIAL_KEYS.get(cell, lambda _: 0.0)
 
     def of_target(target: TargetResult) -> Cell | str | None:
-        if (outage := experiment.worst(target.name, figure)) is not None:
+        if (outage := experiment.worst_outage(target.name, figure)) is not None:
             return cell(outage)
         if target.name in experiment.outages:
-            return INVALID
+            return INVALID_TRIAL_CELL
         faults = (fault for trial in target.trials for fault in trial.faults)
         is_left_out = any(f.not_run and f.kind == experiment.kind for f in faults)
         return NOT_MEASURED if is_left_out and cell is outage_cell else None
 
-    return _row(result, label, of_target)
+    return _target_row(result, label, of_target)
 
 
-def _failure(result: RunResult, experiment: Experiment) -> list[Row]:
+def _failure_rows(result: RunResult, experiment: FaultExperiment) -> list[Row]:
     def row(label: str, cell: Callable[[Outage], Cell | str | None]) -> Row | None:
         return _outage_row(result, experiment, label, cell)
 
-    shown = [one for name in experiment.outages if (one := experiment.worst(name))]
-    windows = {round(one.observed_s) for one in shown}
+    worst_outages = [
+        one for name in experiment.outages if (one := experiment.worst_outage(name))
+    ]
+    windows = {round(one.observed_s) for one in worst_outages}
     title = experiment_name(result, experiment)
     if len(windows) == 1:
         title += f", observed for {min(windows)} s"
-    slo, terms = milliseconds(result.scenario.objective.order_latency_ms), result.terms
+    slo, terms = (
+        format_milliseconds(result.scenario.objective.order_latency_ms),
+        result.wording,
+    )
     unserved, delayed = "Buyers without an order", "Buyers"
     if not result.workload.is_builtin:
         delayed = capitalized(terms.many)
@@ -395,13 +434,16 @@ def _failure(result: RunResult, experiment: Experiment) -> list[Row]:
     if is_shared := _has_shared_load(result, experiment):
         title += f", {fault_conditions([experiment])}"
     else:
-        title += f", {_trial_count([*experiment.outages.values()])}"
-    return _group(
+        title += f", {_trial_count_text([*experiment.outages.values()])}"
+    return _row_group(
         title,
         row("Component", component_name),
         None
         if is_shared
-        else row(f"Offered {terms.rate}", lambda o: number(offered_per_s([o.trial]))),
+        else row(
+            f"Offered {terms.rate_unit}",
+            lambda o: format_number(offered_per_s([o.trial])),
+        ),
         None
         if len(windows) < 2
         else row("Observed for", lambda o: f"{o.observed_s:.0f} s"),
@@ -412,33 +454,38 @@ def _failure(result: RunResult, experiment: Experiment) -> list[Row]:
         row(f"Acknowledged {terms.many} lost (RPO)", lost_cell)
         if result.workload.writes
         else None,
-        row(unserved, lambda o: _of_buyers(o, o.impact.left)),
+        row(unserved, lambda o: _buyer_count_text(o, o.impact.left)),
         row(
             f"{delayed} delayed over {slo}",
-            lambda o: _of_buyers(o, o.impact.blocked - o.impact.left),
+            lambda o: _buyer_count_text(o, o.impact.blocked - o.impact.left),
         ),
         row(
             f"Slowest completed {terms.one}",
-            lambda o: milliseconds(o.impact.longest_wait_ms),
+            lambda o: format_milliseconds(o.impact.longest_wait_ms),
         ),
     )
 
 
-def _has_shared_load(result: RunResult, experiment: Experiment) -> bool:
-    return experiment.load_name in (*result.shared_loads, *result.scenario.fault_trials)
+def _has_shared_load(result: RunResult, experiment: FaultExperiment) -> bool:
+    return experiment.load_name in (
+        *result.shared_load_names,
+        *result.scenario.fault_trials,
+    )
 
 
-def _of_buyers(outage: Outage, count: int) -> str:
+def _buyer_count_text(outage: Outage, count: int) -> str:
     return f"{count:,} of {outage.impact.buyers:,}"
 
 
-def _other_failures(result: RunResult, experiments: Sequence[Experiment]) -> list[Row]:
+def _other_failure_rows(
+    result: RunResult, experiments: Sequence[FaultExperiment]
+) -> list[Row]:
     title = "Outage after other failures"
     loads = {one.load_name for one in experiments}
     is_one_rate = len(loads) == 1 or loads <= {*result.scenario.fault_trials}
     if experiments and is_one_rate and _has_shared_load(result, experiments[0]):
         title += f", {fault_conditions(experiments)}"
-    return _group(
+    return _row_group(
         title,
         *(
             _outage_row(result, one, experiment_name(result, one), outage_cell)
@@ -449,17 +496,21 @@ def _other_failures(result: RunResult, experiments: Sequence[Experiment]) -> lis
 
 def trial_line(trial: TrialResult) -> str:
     """Return the progress line for a valid trial that has just ended."""
-    workload, terms = trial.workload, terms_of(trial.workload)
-    if trial.counted is None:
-        metrics = (m for m in metrics_of(workload) if m.operation in trial.operations)
+    workload, terms = trial.workload, workload_wording(trial.workload)
+    if trial.counted_result is None:
+        metrics = (
+            m for m in workload_metrics(workload) if m.operation in trial.operations
+        )
         if workload.is_builtin:
             read_ms = next((metric.figure(trial) for metric in metrics), None)
-            return f"catalogue read p50 {milliseconds(read_ms)}"
-        return ", ".join(f"{m.words} {milliseconds(m.figure(trial))}" for m in metrics)
-    parts = [f"{number(trial.goodput_orders_per_s)} {terms.rate}"]
-    if (p50 := trial.counted.latency.quantiles_ms[0.5]) is not None:
-        parts.append(f"p50 {milliseconds(p50)}")
-    if trial.not_audited:
+            return f"catalogue read p50 {format_milliseconds(read_ms)}"
+        return ", ".join(
+            f"{m.words} {format_milliseconds(m.figure(trial))}" for m in metrics
+        )
+    parts = [f"{format_number(trial.goodput_orders_per_s)} {terms.rate_unit}"]
+    if (p50 := trial.counted_result.latency.quantiles_ms[0.5]) is not None:
+        parts.append(f"p50 {format_milliseconds(p50)}")
+    if trial.unaudited_reason:
         parts.append(terms.unaudited)
     elif trial.orders is None:
         parts.append(f"the {terms.many} could not be read back")

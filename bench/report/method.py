@@ -7,7 +7,7 @@ from chandlery.bench.analysis.terms import (
     has_other_reads,
 )
 from chandlery.bench.analysis.trial import TrialResult
-from chandlery.bench.report.hosts import cluster_of
+from chandlery.bench.report.hosts import cluster_description
 from chandlery.bench.report.limits import (
     calibration_sentence,
     scheduling_sentence,
@@ -17,32 +17,36 @@ from chandlery.bench.results.document import (
     NOT_AVAILABLE,
     Cell,
     Code,
-    Folded,
+    CollapsedDetails,
+    Paragraph,
     Row,
     Section,
     Table,
-    Text,
-    number,
+    format_number,
     number_cell,
 )
-from chandlery.bench.results.folder import SHELF_CPU_MS
+from chandlery.bench.results.folder import READ_CPU_MS_KEY
 
 
-def repetition_of(target: TargetResult, trial: TrialResult) -> TrialResult | None:
+def rerun_of(target: TargetResult, trial: TrialResult) -> TrialResult | None:
     """Return the trial that repeated an invalid trial, or None if there was none."""
     key = trial.load_name, trial.repetition
     later = (one for one in target.trials if one.number > trial.number)
     return next((one for one in later if (one.load_name, one.repetition) == key), None)
 
 
-def rejected_table(result: RunResult) -> Table:
+def rejected_trials_table(result: RunResult) -> Table:
     rows: list[Row] = []
-    for target in result.measured:
+    for target in result.measured_targets:
         for trial in (trial for trial in target.trials if not trial.is_valid):
-            why = "; ".join(gate.sentence for gate in trial.gates if not gate.holds)
-            again = repetition_of(target, trial)
-            then = "no" if again is None else f"as trial {again.number}"
-            rows.append([target.name, str(trial.number), trial.load_name, why, then])
+            reasons = "; ".join(
+                gate.sentence for gate in trial.gates if not gate.passes
+            )
+            rerun = rerun_of(target, trial)
+            then = "no" if rerun is None else f"as trial {rerun.number}"
+            rows.append(
+                [target.name, str(trial.number), trial.load_name, reasons, then]
+            )
     resumed = "yes" if result.record.resumed else "no"
     rows += [
         [lost.target, lost.trial, NOT_AVAILABLE, lost.reason, resumed]
@@ -53,17 +57,17 @@ def rejected_table(result: RunResult) -> Table:
 
 def method_section(result: RunResult) -> Section:
     primary = ", ".join(_primary_names(result))
-    machine = "Coordinating machine" if cluster_of(result) else "Machine"
+    machine = "Coordinating machine" if cluster_description(result) else "Machine"
     return Section(
         "Method",
         [
-            Text(f"Primary metrics, declared before the run: {primary}."),
-            Text(f"{calibration_sentence(result)} {scheduling_sentence(result)}"),
-            Folded("Trials", [_trial_table(result)]),
-            Folded("Validity gates", [_gate_table(result)]),
-            Folded(f"{machine} and versions", [_machine_table(result)]),
-            Folded("Provisioning", [_provisioning(result)]),
-            Folded("Scenario", [Code(result.scenario.source)]),
+            Paragraph(f"Primary metrics, declared before the run: {primary}."),
+            Paragraph(f"{calibration_sentence(result)} {scheduling_sentence(result)}"),
+            CollapsedDetails("Trials", [_trial_table(result)]),
+            CollapsedDetails("Validity gates", [_validity_table(result)]),
+            CollapsedDetails(f"{machine} and versions", [_machine_table(result)]),
+            CollapsedDetails("Provisioning", [_provisioning_table(result)]),
+            CollapsedDetails("Scenario", [Code(result.scenario.source)]),
         ],
         published=True,
     )
@@ -71,7 +75,7 @@ def method_section(result: RunResult) -> Section:
 
 def _primary_names(result: RunResult) -> list[str]:
     """Name the scenario's primary metrics that apply to the workload."""
-    workload, terms, names = result.workload, result.terms, FIGURE_NAMES
+    workload, terms, names = result.workload, result.wording, FIGURE_NAMES
     if not workload.is_builtin:
         names = names | {
             "place_order_latency_ms": f"{terms.one} latency",
@@ -85,38 +89,43 @@ def _primary_names(result: RunResult) -> list[str]:
 def _trial_table(result: RunResult) -> Table:
     """Return a table of all trials, with the reasons for rejecting invalid ones."""
     rows: list[Row] = []
-    for target in result.measured:
+    for target in result.measured_targets:
         for trial in target.trials:
-            bad = [gate.sentence for gate in trial.gates if not gate.holds]
+            bad = [gate.sentence for gate in trial.gates if not gate.passes]
             failed = [check.name for check in trial.checks if check.passed is False]
             rows.append(
                 [
                     *(target.name, number_cell(trial.number), trial.load_name),
                     *(number_cell(trial.repetition), str(trial.seed)),
-                    _verdict("INVALID", bad, "valid"),
-                    Cell(result.terms.unaudited, None, "note")
-                    if trial.not_audited
-                    else _verdict("FAILED", failed, "pass"),
+                    _verdict_cell("INVALID", bad, "valid"),
+                    Cell(result.wording.unaudited, None, "note")
+                    if trial.unaudited_reason
+                    else _verdict_cell("FAILED", failed, "pass"),
                 ]
             )
     header = ("target", "trial", "load", "repetition", "seed", "measurement", "checks")
     return Table(header, rows)
 
 
-def _verdict(bad: str, reasons: Sequence[str], good: str) -> Cell:
+def _verdict_cell(bad: str, reasons: Sequence[str], good: str) -> Cell:
     if reasons:
         return Cell(f"{bad}: {'; '.join(reasons)}", None, "bad")
     return Cell(good, None, "good")
 
 
-def _gate_table(result: RunResult) -> Table:
+def _validity_table(result: RunResult) -> Table:
     rows: list[Row] = [
         [
             *(target.name, str(trial.number), gate.name),
-            *(f"{number(value)} {gate.unit}" for value in (gate.found, gate.allowed)),
-            Cell("holds", None, "good") if gate.holds else Cell("INVALID", None, "bad"),
+            *(
+                f"{format_number(value)} {gate.unit}"
+                for value in (gate.found, gate.allowed)
+            ),
+            Cell("holds", None, "good")
+            if gate.passes
+            else Cell("INVALID", None, "bad"),
         ]
-        for target in result.measured
+        for target in result.measured_targets
         for trial in target.trials
         for gate in trial.gates
     ]
@@ -126,10 +135,10 @@ def _gate_table(result: RunResult) -> Table:
 def _machine_table(result: RunResult) -> Table:
     machine = dict(result.manifest["machine"])
     fsync = machine.pop("fsync_ms")
-    worst = f"worst of 40 {number(fsync['worst'])} ms"
+    worst = f"worst of 40 {format_number(fsync['worst'])} ms"
     rows: list[Row] = [
         *([name.replace("_", " "), str(value)] for name, value in machine.items()),
-        ["fsync of 4 KiB", f"median {number(fsync['median'])} ms, {worst}"],
+        ["fsync of 4 KiB", f"median {format_number(fsync['median'])} ms, {worst}"],
         *([f"package {name}", v] for name, v in result.record.packages.items()),
         *(
             [f"{target.name}: {name}", version]
@@ -141,15 +150,15 @@ def _machine_table(result: RunResult) -> Table:
     return Table(("what", "value"), rows, sortable=False)
 
 
-def _provisioning(result: RunResult) -> Table:
+def _provisioning_table(result: RunResult) -> Table:
     """Return a table of each target's startup time and provisioning statistics."""
-    labels = {} if result.workload.is_builtin else {SHELF_CPU_MS: "read_cpu_ms"}
+    labels = {} if result.workload.is_builtin else {READ_CPU_MS_KEY: "read_cpu_ms"}
     rows: list[Row] = [
-        [target.name, labels.get(name, name), number(value)]
-        for target in result.measured
+        [target.name, labels.get(name, name), format_number(value)]
+        for target in result.measured_targets
         for name, value in {
             "start_s": target.start_s,
-            **target.shown.record.provisioning,
+            **target.representative_trial.record.provisioning,
         }.items()
     ]
     return Table(("target", "figure", "value"), rows)

@@ -1,6 +1,6 @@
 """Writes a run's report for a browser, as a Markdown page, and for a terminal.
 
-    write_page(result, run.path / "report.html")
+    write_html_report(result, run.path / "report.html")
     publish(result, Path("results"))
     print("\\n".join(summary_lines(result)))
 
@@ -22,72 +22,80 @@ from typing import Any
 
 from chandlery.bench.analysis.cost import COST_FILE
 from chandlery.bench.analysis.published import (
-    FIGURES,
-    RESULTS,
+    FIGURES_FILE,
+    RESULTS_FILE,
     is_published,
     read_run,
     save_results,
 )
 from chandlery.bench.analysis.run import RunResult
-from chandlery.bench.report.answer import advice_of, answer, is_smoke_run, problems_of
+from chandlery.bench.report.answer import (
+    advice_for_run,
+    is_smoke_run,
+    opening_summary,
+    run_problems,
+)
 from chandlery.bench.report.charts import (
     PUBLISHED_SVGS,
     day_chart,
     fault_chart,
-    knee_chart,
     latency_chart,
+    load_sweep_chart,
 )
-from chandlery.bench.report.figures import medians_of
+from chandlery.bench.report.figures import medians_as_json
 from chandlery.bench.report.headline import headline_table
-from chandlery.bench.report.hosts import cluster_of, hardware
-from chandlery.bench.report.limits import main_limits
+from chandlery.bench.report.hosts import cluster_description, hardware_summary
+from chandlery.bench.report.limits import main_caveats
 from chandlery.bench.report.markdown import escape_markdown, map_text
-from chandlery.bench.report.regions import place_lines
+from chandlery.bench.report.regions import region_lines
 from chandlery.bench.report.scaling import is_scaling_run, scaling_chart, scaling_table
-from chandlery.bench.report.sections import sections_of
-from chandlery.bench.results.descriptor import drawing_of
+from chandlery.bench.report.sections import detail_sections
+from chandlery.bench.results.descriptor import topology_diagram
 from chandlery.bench.results.document import (
     Block,
-    Bullets,
+    BulletList,
     Chart,
     Heading,
+    Paragraph,
     Section,
     Table,
-    Text,
     as_html,
     as_lines,
     as_markdown,
-    listed,
-    plural,
+    format_count,
+    join_with_and,
 )
-from chandlery.bench.results.folder import MANIFEST, RunFolder, write_json
+from chandlery.bench.results.folder import MANIFEST_FILE, RunFolder, write_json
 
-SMOKE_RUN = "Smoke run: one trial per target"
-PICTURES = "Topologies"
-DRAW = """
+SMOKE_RUN_LABEL = "Smoke run: one trial per target"
+TOPOLOGIES_TITLE = "Topologies"
+DRAW_TOPOLOGIES_SCRIPT = """
 for (const place of document.querySelectorAll("[data-picture]"))
   drawPicture(place, { isStill: true }).show(JSON.parse(place.dataset.picture));
 """
-BRACKETS = (
+INTERVAL_NOTE = (
     "Brackets are confidence intervals: at least 95 % for medians, 90 % for ratios."
 )
-REPRODUCE = f"chandlery bench reproduce {MANIFEST}"
-SEE_INDEX = (
+REPRODUCE_COMMAND = f"chandlery bench reproduce {MANIFEST_FILE}"
+SHARED_LIMITS_NOTE = (
     "The [shared limits](../README.md#shared-limits) and "
     "[trust assumptions](../README.md#trust) also apply."
 )
-TERMINAL_LIMITS = 3
+TERMINAL_CAVEATS_MAX = 3
 TERMINAL_WIDTH = 88
 
 
-def title_of(result: RunResult) -> str:
+def report_title(result: RunResult) -> str:
     """Return the report's title."""
     if is_scaling_run(result):
         return f"Scaling: {len(result.targets)} setups on equal servers"
-    if result.measured and is_smoke_run(result):
-        return SMOKE_RUN
+    if result.measured_targets and is_smoke_run(result):
+        return SMOKE_RUN_LABEL
     names = [target.name for target in result.targets]
-    return f"Benchmark: {listed(names) if len(names) < 5 else f'{len(names)} targets'}"
+    return (
+        "Benchmark: "
+        f"{join_with_and(names) if len(names) < 5 else f'{len(names)} targets'}"
+    )
 
 
 def headline_charts(result: RunResult) -> list[Chart]:
@@ -95,81 +103,83 @@ def headline_charts(result: RunResult) -> list[Chart]:
     standalone image, through its `svg` and `file` attributes.
     """
     first = scaling_chart(result) if is_scaling_run(result) else None
-    first = first or knee_chart(result) or latency_chart(result)
+    first = first or load_sweep_chart(result) or latency_chart(result)
     return [c for c in (first, day_chart(result), fault_chart(result)) if c]
 
 
-def first_table(result: RunResult) -> Table:
+def summary_table(result: RunResult) -> Table:
     """Return the table at the top of the report."""
     return scaling_table(result) if is_scaling_run(result) else headline_table(result)
 
 
-def release_of(manifest: Mapping[str, Any]) -> str:
+def release_label(manifest: Mapping[str, Any]) -> str:
     """Name the measured release, and its commit if the run's manifest records one."""
     release = f"chandlery {manifest['packages'].get('chandlery', '(unknown release)')}"
     commit = manifest.get("commit")
     return f"{release} (commit {commit[:8]})" if commit else release
 
 
-def machine_of(manifest: Mapping[str, Any]) -> str:
+def machine_label(manifest: Mapping[str, Any]) -> str:
     """Name the processor of a run's machine and its number of cores."""
     machine = manifest["machine"]
-    return f"{plural(machine['cores'], 'core')} of {machine['cpu']}"
+    return f"{format_count(machine['cores'], 'core')} of {machine['cpu']}"
 
 
-def _conditions(result: RunResult) -> str:
-    manifest, cluster = result.manifest, cluster_of(result)
+def _run_conditions_text(result: RunResult) -> str:
+    manifest, cluster = result.manifest, cluster_description(result)
     workload = result.workload
     name = workload.digests[0].path if workload.digests else workload.name
-    local = machine_of(manifest), result.record.machine.kernel
+    local = machine_label(manifest), result.record.machine.kernel
     return " · ".join(
         [
             *[f"Workload {name}"] * (not workload.is_builtin),
             f"Scenario {result.scenario.name}",
-            release_of(manifest),
-            *([hardware(cluster)] if cluster else local),
+            release_label(manifest),
+            *([hardware_summary(cluster)] if cluster else local),
             time.strftime("%Y-%m-%d", time.gmtime(result.record.started_at)),
             f"seed {result.record.seed}",
         ]
     )
 
 
-def _with_note(table: Table) -> list[Block]:
+def _with_interval_note(table: Table) -> list[Block]:
     has_intervals = any("[" in str(cell) for row in table.rows for cell in row[1:])
-    return [table, Text(BRACKETS if has_intervals else "", "soft")]
+    return [table, Paragraph(INTERVAL_NOTE if has_intervals else "", "soft")]
 
 
-def _limits(result: RunResult, shared: Collection[str] = ()) -> list[Block]:
-    lines = [line for line in main_limits(result) if line not in shared]
-    lines += [SEE_INDEX] * bool(shared)
-    return [Heading("Limits"), Bullets(lines)] if lines else []
+def _caveat_blocks(result: RunResult, shared: Collection[str] = ()) -> list[Block]:
+    lines = [line for line in main_caveats(result) if line not in shared]
+    lines += [SHARED_LIMITS_NOTE] * bool(shared)
+    return [Heading("Limits"), BulletList(lines)] if lines else []
 
 
-def write_page(result: RunResult, path: Path) -> Path:
+def write_html_report(result: RunResult, path: Path) -> Path:
     """Write the report for a browser and return its path."""
-    title, (headline, reason) = escape(title_of(result)), answer(result)
-    problems = as_html([Bullets(problems_of(result))])
+    title, (headline, reason) = escape(report_title(result)), opening_summary(result)
+    problems = as_html([BulletList(run_problems(result))])
     sections = "\n".join(
         f"<section><h2>{escape(section.title)}</h2>{content}</section>"
-        for section in sections_of(result)
+        for section in detail_sections(result)
         if (content := as_html(section.blocks))
     )
-    here = files("chandlery.bench.report")
+    package_files = files("chandlery.bench.report")
     style, script = (
-        (here / name).read_text(encoding="utf-8") for name in ("page.css", "page.js")
+        (package_files / name).read_text(encoding="utf-8")
+        for name in ("page.css", "page.js")
     )
     page = (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
         '<meta name="viewport" content="width=device-width, initial-scale=1">'
         f"<title>{title}</title><style>{style}</style></head><body><main>\n"
         f"<h1{_advice_attributes(result)}>{title}</h1>"
-        f'<p class="soft">{escape(_conditions(result))} {_badges(result)}</p>'
+        f'<p class="soft">{escape(_run_conditions_text(result))} {_badges(result)}</p>'
         f'<p class="lead"><b>{escape(headline)}</b> {escape(reason)}</p>'
         + (problems and f'<div class="box bad">{problems}</div>')
-        + f'<div class="first"><div>{as_html(_with_note(first_table(result)))}</div>'
-        f"<div>{as_html(headline_charts(result))}</div></div>{as_html(_limits(result))}"
-        f'<p class="soft">Reproduce: <code>{REPRODUCE}</code></p>\n'
-        f"{sections}{_pictures(result)}</main><script>{script}</script></body></html>\n"
+        + '<div class="first"><div>'
+        + f"{as_html(_with_interval_note(summary_table(result)))}</div>"
+        f"<div>{as_html(headline_charts(result))}</div></div>{as_html(_caveat_blocks(result))}"
+        f'<p class="soft">Reproduce: <code>{REPRODUCE_COMMAND}</code></p>\n'
+        f"{sections}{_topology_section(result)}</main><script>{script}</script></body></html>\n"
     )
     path.write_text(page, encoding="utf-8")
     return path
@@ -181,19 +191,23 @@ def _advice_attributes(result: RunResult) -> str:
     """
     if result.is_abridged or is_smoke_run(result):
         return ""
-    advice = advice_of(result)
+    advice = advice_for_run(result)
     fields = {
         "case": advice.case.name.lower(),
-        "trusting": " ".join(advice.trusting.names),
-        "shared": " ".join(advice.shared.names),
+        "trusting": " ".join(advice.for_trusted_operator.names),
+        "shared": " ".join(advice.for_shared_control.names),
     }
     return "".join(f' data-{name}="{escape(value)}"' for name, value in fields.items())
 
 
-def _pictures(result: RunResult) -> str:
+def _topology_section(result: RunResult) -> str:
     """Return a section with each target's topology, drawn as on the live page."""
-    known = [target.descriptor for target in result.measured if target.descriptor]
-    drawings = [drawing_of(one.as_json()) for one in known if one.components]
+    descriptors = [
+        target.descriptor for target in result.measured_targets if target.descriptor
+    ]
+    drawings = [
+        topology_diagram(one.as_json()) for one in descriptors if one.components
+    ]
     for each in () if result.workload.is_builtin else drawings:
         each["parts"][0]["label"] = "Clients"
     if not drawings:
@@ -203,9 +217,10 @@ def _pictures(result: RunResult) -> str:
         f'<div data-picture="{escape(json.dumps(each))}"></div>' for each in drawings
     ]
     return (
-        f"<section><h2>{PICTURES}</h2>"
+        f"<section><h2>{TOPOLOGIES_TITLE}</h2>"
         f'<div class="pictures">{"".join(boxes)}</div></section>\n'
-        f'<script type="module">{drawing.read_text(encoding="utf-8")}{DRAW}</script>\n'
+        f'<script type="module">{drawing.read_text(encoding="utf-8")}'
+        f"{DRAW_TOPOLOGIES_SCRIPT}</script>\n"
     )
 
 
@@ -223,7 +238,7 @@ def _badges(result: RunResult) -> str:
     elif result.workload.is_builtin or result.is_audited:
         badges["passed"] = ("all checks pass", "good")
     else:
-        is_partly = any(t.orders for one in result.measured for t in one.trials)
+        is_partly = any(t.orders for one in result.measured_targets for t in one.trials)
         badges["unaudited"] = (f"{'in part ' * is_partly}not audited", "note")
     spans = (
         f'<span class="badge {tone}" data-badge="{name}">{escape(text)}</span>'
@@ -242,7 +257,13 @@ def publish(result: RunResult, folder: Path) -> Path:
     folder.mkdir(parents=True, exist_ok=True)
     had_page = is_published(folder)
     if folder.resolve() != result.folder.resolve():
-        for name in (MANIFEST, "scenario.toml", FIGURES, RESULTS, COST_FILE):
+        for name in (
+            MANIFEST_FILE,
+            "scenario.toml",
+            FIGURES_FILE,
+            RESULTS_FILE,
+            COST_FILE,
+        ):
             # Delete the file that an earlier publication left here. The new run may not
             # overwrite it, and the old file would then look like part of the new run.
             if had_page:
@@ -252,60 +273,66 @@ def publish(result: RunResult, folder: Path) -> Path:
     if not is_published(result.folder):
         save_results(result, folder)
     if not result.is_abridged:
-        write_json(folder / FIGURES, medians_of(result))
+        write_json(folder / FIGURES_FILE, medians_as_json(result))
     published = read_run(RunFolder.open(folder))
     for name in PUBLISHED_SVGS if had_page else ():
         (folder / name).unlink(missing_ok=True)
     for chart in headline_charts(published):
         (folder / chart.file).write_text(chart.svg, encoding="utf-8")
     page = folder / "README.md"
-    page.write_text(page_of(published), encoding="utf-8")
+    page.write_text(markdown_report(published), encoding="utf-8")
     return page
 
 
-def page_of(result: RunResult, shared: Collection[str] = ()) -> str:
+def markdown_report(result: RunResult, shared: Collection[str] = ()) -> str:
     """Return the report as Markdown.
 
     If several runs are published together, `shared` holds the caveats that their index
     page lists. The report then links to that page for these caveats and for the trust
     assumptions.
     """
-    headline, reason = answer(result)
-    names = [MANIFEST, "scenario.toml", FIGURES] + [RESULTS] * (not result.is_abridged)
+    headline, reason = opening_summary(result)
+    names = [MANIFEST_FILE, "scenario.toml", FIGURES_FILE] + [RESULTS_FILE] * (
+        not result.is_abridged
+    )
     names += [COST_FILE] * (result.folder / COST_FILE).is_file()
     # The shop's text holds no names that a user chose, and may contain Markdown.
     safe = str if result.workload.is_builtin else escape_markdown
     first: list[Block] = [
-        Bullets(problems_of(result)),
-        *_with_note(first_table(result)),
+        BulletList(run_problems(result)),
+        *_with_interval_note(summary_table(result)),
         *headline_charts(result),
-        *_limits(result, shared),
+        *_caveat_blocks(result, shared),
     ]
     first = [
-        Text(safe(_conditions(result))),
-        Text(f"**{safe(headline)}** {safe(reason)}".strip()),
+        Paragraph(safe(_run_conditions_text(result))),
+        Paragraph(f"**{safe(headline)}** {safe(reason)}".strip()),
         *map_text(first, safe),
-        Text(
-            f"Reproduce: `{REPRODUCE}`. "
+        Paragraph(
+            f"Reproduce: `{REPRODUCE_COMMAND}`. "
             f"Data: {', '.join(f'[{name}]({name})' for name in names)}."
         ),
     ]
     published = [
         Section(one.title, map_text(one.blocks, safe))
-        for one in sections_of(result, shared)
+        for one in detail_sections(result, shared)
         if one.published
     ]
-    return f"# {title_of(result)}\n\n{as_markdown([Section('', first), *published])}"
+    return (
+        f"# {report_title(result)}\n\n{as_markdown([Section('', first), *published])}"
+    )
 
 
 def summary_lines(result: RunResult) -> list[str]:
     """Return the lines that a terminal shows at the end of a run."""
-    sentence = wrap(" ".join(answer(result)), TERMINAL_WIDTH, break_on_hyphens=False)
+    sentence = wrap(
+        " ".join(opening_summary(result)), TERMINAL_WIDTH, break_on_hyphens=False
+    )
     paragraphs = [
-        [title_of(result), *sentence],
-        problems_of(result),
-        place_lines(result),
-        as_lines([first_table(result)]),
-        [f"- {line}" for line in main_limits(result)[:TERMINAL_LIMITS]],
+        [report_title(result), *sentence],
+        run_problems(result),
+        region_lines(result),
+        as_lines([summary_table(result)]),
+        [f"- {line}" for line in main_caveats(result)[:TERMINAL_CAVEATS_MAX]],
     ]
     return [line for lines in paragraphs if lines for line in ("", *lines)][1:]

@@ -18,7 +18,7 @@ SVG_STYLE = (
     ".grid{stroke:#8884}.paper{fill:#fff}@media(prefers-color-scheme:dark){"
     "svg{color:#e6e8eb}.paper{fill:#14171b}}"
 )
-TICKS = 6
+TICK_COUNT = 6
 Point = tuple[float, float]
 
 
@@ -32,40 +32,40 @@ class Axis:
     ticks: Sequence[tuple[float, str]]
     is_log: bool = False
 
-    def at(self, value: float) -> float:
+    def position_percent(self, value: float) -> float:
         """Return a value's position along the axis, in percent."""
         if self.is_log:
-            whole = math.log(self.high / self.low)
-            return 100 * math.log(max(value, self.low) / self.low) / whole
+            log_range = math.log(self.high / self.low)
+            return 100 * math.log(max(value, self.low) / self.low) / log_range
         return 100 * (value - self.low) / (self.high - self.low)
 
 
-def linear(title: str, values: Iterable[float], low: float | None = 0.0) -> Axis:
+def linear_axis(title: str, values: Iterable[float], low: float | None = 0.0) -> Axis:
     """Return a linear axis for `values`, with ticks at round numbers. The axis starts
     at `low`, or at the smallest value if `low` is None.
     """
-    found = [*values] or [0.0, 1.0]
-    low = min(found) if low is None else low
-    high = max(found)
+    all_values = [*values] or [0.0, 1.0]
+    low = min(all_values) if low is None else low
+    high = max(all_values)
     high = high + (high - low or 1.0) * 0.05
-    rough = (high - low) / TICKS
+    rough = (high - low) / TICK_COUNT
     power = 10 ** math.floor(math.log10(rough))
     step = next(size * power for size in (1, 2, 5, 10) if size * power >= rough)
     first, last = math.ceil(low / step), math.floor(high / step)
-    places = [step * count for count in range(first, last + 1)]
-    return Axis(title, low, high, [(at, f"{at:,.6g}") for at in places])
+    tick_values = [step * count for count in range(first, last + 1)]
+    return Axis(title, low, high, [(at, f"{at:,.6g}") for at in tick_values])
 
 
-def logarithmic(title: str, values: Iterable[float]) -> Axis:
+def logarithmic_axis(title: str, values: Iterable[float]) -> Axis:
     """Return a logarithmic axis for `values`, labelled with plain numbers such as
     1,000.
     """
-    found = [value for value in values if value > 0] or [1.0, 10.0]
-    low, high = min(found) / 1.3, max(found) * 1.3
+    positive = [value for value in values if value > 0] or [1.0, 10.0]
+    low, high = min(positive) / 1.3, max(positive) * 1.3
     digits = (1, 2, 5) if high / low < 500 else (1,)
     powers = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
-    places = [digit * 10.0**power for power in powers for digit in digits]
-    ticks = [(at, f"{at:,g}") for at in places if low <= at <= high]
+    tick_values = [digit * 10.0**power for power in powers for digit in digits]
+    ticks = [(at, f"{at:,g}") for at in tick_values if low <= at <= high]
     return Axis(title, low, high, ticks, is_log=True)
 
 
@@ -77,7 +77,7 @@ class Plot:
         self.bottom, self.top = y.low, y.high
         self.height_px = height_px
         self._shapes: list[str] = []
-        self._words: list[str] = []
+        self._labels: list[str] = []
 
     def line(
         self,
@@ -89,14 +89,14 @@ class Plot:
         """Connect the points with a line. If `dots` is not 0, also draw a dot of that
         size at each point.
         """
-        path = "L".join(map(self._place, points))
-        look = (
+        path = "L".join(map(self._coordinates, points))
+        style = (
             'stroke-width="1.5" stroke-dasharray="5 4"'
             if dashed
             else 'stroke-width="2"'
         )
         if path:
-            self._path(f"M{path}", f'stroke="{colour}" {look}')
+            self._add_path(f"M{path}", f'stroke="{colour}" {style}')
         if dots:
             self.dots(points, colour, dots)
 
@@ -104,10 +104,10 @@ class Plot:
         self, points: Sequence[Point], colour: str, size: float, opacity: float = 1
     ) -> None:
         """Draw a dot at each point, all in one SVG path."""
-        path = "".join(f"M{self._place(point)}h0" for point in points)
-        look = f'stroke="{colour}" stroke-width="{size}" stroke-linecap="round"'
+        path = "".join(f"M{self._coordinates(point)}h0" for point in points)
+        style = f'stroke="{colour}" stroke-width="{size}" stroke-linecap="round"'
         if path:
-            self._path(path, f'{look} opacity="{opacity}"')
+            self._add_path(path, f'{style} opacity="{opacity}"')
 
     def box(
         self,
@@ -118,74 +118,87 @@ class Plot:
         words: str = "",
     ) -> None:
         """Draw a rectangle between two corners, with `words` as its tooltip."""
-        x0, x1 = sorted(self._x.at(point[0]) for point in (left, right))
-        y0, y1 = sorted(100 - self._y.at(point[1]) for point in (left, right))
+        x0, x1 = sorted(self._x.position_percent(point[0]) for point in (left, right))
+        y0, y1 = sorted(
+            100 - self._y.position_percent(point[1]) for point in (left, right)
+        )
         size = f'width="{x1 - x0:.2f}" height="{y1 - y0:.2f}"'
         self._shapes.append(
             f'<rect x="{x0:.2f}" y="{y0:.2f}" {size} fill="{colour}" '
             f'opacity="{opacity}"><title>{escape(words)}</title></rect>'
         )
 
-    def upright(self, at: float, low: float, high: float, colour: str) -> None:
+    def vertical_line(self, at: float, low: float, high: float, colour: str) -> None:
         """Draw a vertical line."""
-        ends = [self._place((at, low)), self._place((at, high))]
-        self._path(f"M{ends[0]}L{ends[1]}", f'stroke="{colour}" stroke-width="1.5"')
+        ends = [self._coordinates((at, low)), self._coordinates((at, high))]
+        self._add_path(f"M{ends[0]}L{ends[1]}", f'stroke="{colour}" stroke-width="1.5"')
 
-    def level(self, value: float, label: str = "") -> None:
+    def horizontal_line(self, value: float, label: str = "") -> None:
         """Draw a dotted horizontal line with a label."""
-        y = 100 - self._y.at(value)
-        self._path(f"M0 {y:.2f}H100", 'stroke="currentColor" stroke-dasharray="2 3"')
-        self._words.append(_text(label, 0, y, "start", dx=4, dy=-4))
+        y = 100 - self._y.position_percent(value)
+        self._add_path(
+            f"M0 {y:.2f}H100", 'stroke="currentColor" stroke-dasharray="2 3"'
+        )
+        self._labels.append(_svg_text(label, 0, y, "start", dx=4, dy=-4))
 
     def cross(self, at: Point, colour: str) -> None:
         """Mark a point with a cross."""
-        x, y = self._x.at(at[0]), 100 - self._y.at(at[1])
-        self._words.append(
+        x, y = self._x.position_percent(at[0]), 100 - self._y.position_percent(at[1])
+        self._labels.append(
             f'<svg x="{x:.2f}%" y="{y:.2f}%" overflow="visible"><path '
             f'd="M-5 -5L5 5M-5 5L5 -5" stroke="{colour}" stroke-width="2"/></svg>'
         )
 
-    def word(self, at: Point, text: str, anchor: str = "start", dy: float = 0) -> None:
+    def text_label(
+        self, at: Point, text: str, anchor: str = "start", dy: float = 0
+    ) -> None:
         """Draw a text label at a point."""
-        x, y = self._x.at(at[0]), 100 - self._y.at(at[1])
-        self._words.append(_text(text, x, y, anchor, dy=dy))
+        x, y = self._x.position_percent(at[0]), 100 - self._y.position_percent(at[1])
+        self._labels.append(_svg_text(text, x, y, anchor, dy=dy))
 
     def html(self, has_x: bool = True) -> str:
         """Return the plot with its axes, for a web page."""
         return (
             f'<div class="chart" style="height:{self.height_px}px">'
-            f'<svg aria-hidden="true">{self.content(has_x)}</svg></div>'
+            f'<svg aria-hidden="true">{self.svg_elements(has_x)}</svg></div>'
         )
 
-    def content(self, has_x: bool) -> str:
+    def svg_elements(self, has_x: bool) -> str:
         """Return the plot's SVG elements, which scale to fill their parent."""
-        grid, labels = "", list(self._words)
+        grid, labels = "", list(self._labels)
         for value, text in self._y.ticks:
-            y = 100 - self._y.at(value)
-            labels.append(_text(text, 0, y, "end", dx=-6, dy=4))
+            y = 100 - self._y.position_percent(value)
+            labels.append(_svg_text(text, 0, y, "end", dx=-6, dy=4))
             grid += f'<path class="grid" d="M0 {y:.2f}H100"/>'
-        labels.append(_text(self._y.title, 0, 0, "start", dx=-46, dy=-10))
+        labels.append(_svg_text(self._y.title, 0, 0, "start", dx=-46, dy=-10))
         if has_x:
             for value, text in self._x.ticks:
-                labels.append(_text(text, self._x.at(value), 100, "middle", dy=16))
-            labels.append(_text(self._x.title, 50, 100, "middle", dy=34))
+                labels.append(
+                    _svg_text(
+                        text, self._x.position_percent(value), 100, "middle", dy=16
+                    )
+                )
+            labels.append(_svg_text(self._x.title, 50, 100, "middle", dy=34))
         return (
             '<svg viewBox="0 0 100 100" preserveAspectRatio="none">'
             f"{grid}{''.join(self._shapes)}</svg>{''.join(labels)}"
         )
 
-    def _place(self, point: Point) -> str:
-        return f"{self._x.at(point[0]):.2f} {100 - self._y.at(point[1]):.2f}"
+    def _coordinates(self, point: Point) -> str:
+        return (
+            f"{self._x.position_percent(point[0]):.2f} "
+            f"{100 - self._y.position_percent(point[1]):.2f}"
+        )
 
-    def _path(self, path: str, look: str) -> None:
-        self._shapes.append(f'<path d="{path}" {look}/>')
+    def _add_path(self, path: str, style: str) -> None:
+        self._shapes.append(f'<path d="{path}" {style}/>')
 
 
-def _text(
+def _svg_text(
     text: str, x: float, y: float, anchor: str, dx: float = 0, dy: float = 0
 ) -> str:
-    place = f'x="{x:.2f}%" y="{y:.2f}%" dx="{dx:g}" dy="{dy:g}"'
-    return text and f'<text {place} text-anchor="{anchor}">{escape(text)}</text>'
+    position = f'x="{x:.2f}%" y="{y:.2f}%" dx="{dx:g}" dy="{dy:g}"'
+    return text and f'<text {position} text-anchor="{anchor}">{escape(text)}</text>'
 
 
 def stacked_html(plots: Sequence[Plot], colours: Mapping[str, str]) -> str:
@@ -214,7 +227,7 @@ def stacked_svg(title: str, plots: Sequence[Plot], colours: Mapping[str, str]) -
         left += width
     for plot in plots:
         size = f'width="{SVG_WIDTH_PX - 80}" height="{plot.height_px}"'
-        content = plot.content(has_x=plot is plots[-1])
+        content = plot.svg_elements(has_x=plot is plots[-1])
         parts.append(f'<svg x="58" y="{top + 32}" {size}>{content}</svg>')
         top += 32 + plot.height_px
     size = f'width="{SVG_WIDTH_PX}" height="{top + 46}"'

@@ -6,20 +6,31 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import combinations
 
-from chandlery.bench.analysis.metrics import Metric, values_of
+from chandlery.bench.analysis.metrics import Metric, metric_values
 from chandlery.bench.analysis.run import RunResult, TargetResult
-from chandlery.bench.analysis.statistics import Finding, Interval, Verdict, compare
-from chandlery.bench.results.document import NOT_AVAILABLE, Cell, Row, Table, number
+from chandlery.bench.analysis.statistics import (
+    ComparisonOutcome,
+    MedianComparison,
+    MedianInterval,
+    compare_medians,
+)
+from chandlery.bench.results.document import (
+    NOT_AVAILABLE,
+    Cell,
+    Row,
+    Table,
+    format_number,
+)
 
-FINDINGS = {finding: finding.value for finding in Finding} | {
-    Finding.UNDISTINGUISHED: "not significant",
-    Finding.TOO_FEW_TRIALS: "too few trials",
+OUTCOME_LABELS = {finding: finding.value for finding in ComparisonOutcome} | {
+    ComparisonOutcome.UNDISTINGUISHED: "not significant",
+    ComparisonOutcome.TOO_FEW_TRIALS: "too few trials",
 }
 """The text that the report shows for each outcome of a statistical comparison."""
 
 
 @dataclass(frozen=True, slots=True)
-class Pair:
+class TargetComparison:
     """A comparison of one metric between two deployments at one load level. The ratio
     is the value of `left` divided by the value of `right`.
     """
@@ -28,47 +39,54 @@ class Pair:
     metric: Metric
     left: TargetResult
     right: TargetResult
-    verdict: Verdict
+    verdict: MedianComparison
     trials: tuple[int, int]
 
 
-def pair_of(
+def compare_targets(
     result: RunResult, load: str, metric: Metric, sides: tuple[str, str]
-) -> Pair:
+) -> TargetComparison:
     """Compare one metric of the two deployments named in `sides`."""
     by_name = {target.name: target for target in result.targets}
     left, right = by_name[sides[0]], by_name[sides[1]]
-    ours, theirs = values_of(left.at(load), metric), values_of(right.at(load), metric)
+    left_values, right_values = (
+        metric_values(left.valid_trials_at(load), metric),
+        metric_values(right.valid_trials_at(load), metric),
+    )
     margin = result.scenario.trials.equivalence_ratio
-    verdict = compare(ours, theirs, margin, result.ratios)
-    return Pair(load, metric, left, right, verdict, (len(ours), len(theirs)))
+    verdict = compare_medians(
+        left_values, right_values, margin, result.comparison_count
+    )
+    return TargetComparison(
+        load, metric, left, right, verdict, (len(left_values), len(right_values))
+    )
 
 
 def comparable_metrics(result: RunResult, load: str) -> list[Metric]:
     """Return the metrics by which targets can be compared at a load."""
-    is_crowded = result.is_crowded(load)
+    is_crowded = result.is_machine_busy(load)
     metrics = result.compared_metrics
     return [one for one in metrics if not (is_crowded and "latency" in one.name)]
 
 
-def pairs(result: RunResult) -> Iterator[Pair]:
+def pairwise_comparisons(result: RunResult) -> Iterator[TargetComparison]:
     """Yield a comparison for every pair of deployments, every metric and every load
     level that they share. In each ratio, the deployment that is listed later is the
     numerator. Latencies are left out at a load at which the machine was too busy.
     """
-    for load in result.shared_loads:
-        for right, left in combinations(result.measured, 2):
+    for load in result.shared_load_names:
+        for right, left in combinations(result.measured_targets, 2):
             for metric in comparable_metrics(result, load):
-                pair = pair_of(result, load, metric, (left.name, right.name))
+                pair = compare_targets(result, load, metric, (left.name, right.name))
                 if pair.verdict.point is not None:
                     yield pair
 
 
-def bracketed(interval: Interval | None) -> str:
+def format_interval(interval: MedianInterval | None) -> str:
     """Format a confidence interval as [low, high]."""
     if interval is None:
         return NOT_AVAILABLE
-    return f"[{number(interval.low)}, {number(interval.high)}]"
+    return f"[{format_number(interval.low)}, {format_number(interval.high)}]"
 
 
 def ratio_table(result: RunResult) -> Table:
@@ -76,10 +94,13 @@ def ratio_table(result: RunResult) -> Table:
     rows: list[Row] = [
         [
             *(pair.load, pair.metric.words, pair.left.name, pair.right.name),
-            Cell(number(pair.verdict.point), pair.verdict.point),
-            *(bracketed(pair.verdict.interval), FINDINGS[pair.verdict.finding]),
+            Cell(format_number(pair.verdict.point), pair.verdict.point),
+            *(
+                format_interval(pair.verdict.interval),
+                OUTCOME_LABELS[pair.verdict.finding],
+            ),
         ]
-        for pair in pairs(result)
+        for pair in pairwise_comparisons(result)
         if pair.verdict.interval is not None
     ]
     header = ("load", "metric", "of", "to", "ratio", "confidence interval", "finding")

@@ -7,48 +7,48 @@ from dataclasses import asdict
 from statistics import median
 from typing import Any
 
-from chandlery.bench.analysis.metrics import BY_NAME, values_of
+from chandlery.bench.analysis.metrics import METRICS_BY_NAME, metric_values
 from chandlery.bench.analysis.projection import (
     DAILY_VISITS,
     VALIDATOR,
     Projection,
-    Validation,
-    models_of,
-    projections_of,
-    validations_of,
+    ProjectionCheck,
+    check_projections,
+    fit_models,
+    project_architectures,
 )
-from chandlery.bench.analysis.run import RunResult, TargetResult, capacity_of
-from chandlery.bench.analysis.sweep import by_rate
+from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
+from chandlery.bench.analysis.sweep import probes_by_rate
 from chandlery.bench.report.charts import (
     PALETTE,
     SCALING_SVG,
-    colours_of,
     published_chart,
+    target_colours,
 )
-from chandlery.bench.report.plot import GREY, Plot, Point, legend, linear
+from chandlery.bench.report.plot import GREY, Plot, Point, legend, linear_axis
 from chandlery.bench.report.throughput import (
+    bottleneck_cell,
     bottleneck_name,
     cores_text,
-    limit_cell,
     per_server_cell,
     servers_cell,
-    standard_servers,
+    standard_server_count,
     throughput_cell,
 )
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
     Block,
     Chart,
-    Group,
+    GroupHeading,
     Heading,
+    Paragraph,
     Row,
     Section,
     Table,
-    Text,
-    number,
-    plural,
+    format_count,
+    format_number,
 )
-from chandlery.bench.workload.scenario import loads_of
+from chandlery.bench.workload.scenario import load_levels
 
 SIDE_BY_SIDE_MAX = 4
 """A report with more targets than this opens with the scaling chart."""
@@ -66,10 +66,10 @@ def scaling_table(result: RunResult) -> Table:
     for step, target in enumerate(result.targets, 1):
         cells = (
             *(servers_cell(target), throughput_cell(result, target)),
-            *(per_server_cell(result, target), limit_cell(result, target)),
+            *(per_server_cell(result, target), bottleneck_cell(result, target)),
         )
         rows.append([f"{step}. {target.name}", *(c or NOT_AVAILABLE for c in cells)])
-    header = ("step", "servers", result.terms.rate, "per server", "bottleneck")
+    header = ("step", "servers", result.wording.rate_unit, "per server", "bottleneck")
     return Table(header, rows, sortable=False, is_numeric=True)
 
 
@@ -80,32 +80,33 @@ def scaling_chart(result: RunResult) -> Chart | None:
     steps = [
         (step, servers, capacity)
         for step, target in enumerate(result.targets, 1)
-        if (servers := standard_servers(result, target))
-        if (capacity := capacity_of(result, target))
+        if (servers := standard_server_count(result, target))
+        if (capacity := target_capacity(result, target))
     ]
     if len(steps) < 2:
         return None
     size = cores_text(result.allowance.cores)
     plot = Plot(
-        linear(f"servers of {size}", (servers + 0.5 for _, servers, _ in steps)),
-        linear(
-            result.terms.rate, (c.refused_per_s or c.orders_per_s for *_, c in steps)
+        linear_axis(f"servers of {size}", (servers + 0.5 for _, servers, _ in steps)),
+        linear_axis(
+            result.wording.rate_unit,
+            (c.refused_per_s or c.orders_per_s for *_, c in steps),
         ),
         260,
     )
     colours: dict[str, str] = {}
-    for place, (step, servers, capacity) in enumerate(steps):
+    for index, (step, servers, capacity) in enumerate(steps):
         name, colour = "bottleneck unknown", GREY
         if capacity.bottleneck is not None:
             name = bottleneck_name(capacity.bottleneck)
             colour = PALETTE[len(colours) % len(PALETTE)]
         colour = colours.setdefault(name, colour)
         # Steps with equally many servers are drawn side by side.
-        x = servers + 0.3 * sum(other[1] == servers for other in steps[:place])
+        x = servers + 0.3 * sum(other[1] == servers for other in steps[:index])
         low, high = capacity.orders_per_s, capacity.refused_per_s
-        plot.upright(x, low, high or low, colour)
+        plot.vertical_line(x, low, high or low, colour)
         plot.dots([(x, low)], colour, 9)
-        plot.word((x, low), str(step), "middle", dy=17)
+        plot.text_label((x, low), str(step), "middle", dy=17)
     return published_chart(
         SCALING_SVG,
         "Throughput against servers",
@@ -121,8 +122,8 @@ def cpu_chart(result: RunResult) -> Chart | None:
     """Return a chart of each target's CPU use against its load."""
     curves = {
         target.name: (sorted(_trial_points(result, target)), [*_probe_points(target)])
-        for target in result.measured
-        if not target.unmetered
+        for target in result.measured_targets
+        if not target.unmetered_scope
     }
     rows = [
         (name, source, point)
@@ -133,11 +134,11 @@ def cpu_chart(result: RunResult) -> Chart | None:
     if not rows:
         return None
     plot = Plot(
-        linear(result.terms.rate, (point[0] for *_, point in rows)),
-        linear("CPU of all servers, cores", (point[1] for *_, point in rows)),
+        linear_axis(result.wording.rate_unit, (point[0] for *_, point in rows)),
+        linear_axis("CPU of all servers, cores", (point[1] for *_, point in rows)),
         210,
     )
-    colours = {name: colours_of(result)[name] for name in curves}
+    colours = {name: target_colours(result)[name] for name in curves}
     for name, (trials, probes) in curves.items():
         plot.line(trials, colours[name], dots=7)
         plot.line(probes, colours[name], dots=5, dashed=True)
@@ -145,27 +146,30 @@ def cpu_chart(result: RunResult) -> Chart | None:
         "CPU against load",
         "Solid: idle, and the trials. Dashed: the sustained rates of the load sweep. A "
         "chain that is short of CPU makes fewer blocks, and so needs less per "
-        f"{result.terms.one}.",
+        f"{result.wording.one}.",
         legend(colours) + plot.html(),
         Table(
-            ("target", "measured in", result.terms.rate, "cores"),
-            [[name, source, *map(number, point)] for name, source, point in rows],
+            ("target", "measured in", result.wording.rate_unit, "cores"),
+            [
+                [name, source, *map(format_number, point)]
+                for name, source, point in rows
+            ],
         ),
     )
 
 
 def _trial_points(result: RunResult, target: TargetResult) -> Iterator[Point]:
-    if idle := values_of(target.trials, BY_NAME["idle_cores"]):
+    if idle := metric_values(target.trials, METRICS_BY_NAME["idle_cores"]):
         yield 0.0, median(idle)
-    for load in (load for load in loads_of(result.scenario) if not load.steps):
-        trials = target.at(load.name)
+    for load in (load for load in load_levels(result.scenario) if not load.steps):
+        trials = target.valid_trials_at(load.name)
         if cores := [t.busy.target_cores for t in trials if t.busy.target_cores]:
             yield median(t.goodput_orders_per_s for t in trials), median(cores)
 
 
 def _probe_points(target: TargetResult) -> Iterator[Point]:
     sustained = [probe for probe in target.probes if probe.sustained and probe.servers]
-    for _, probes in sorted(by_rate(sustained).items()):
+    for _, probes in sorted(probes_by_rate(sustained).items()):
         cores = (sum(server.cores for server in probe.servers) for probe in probes)
         yield median(probe.orders_per_s for probe in probes), median(cores)
 
@@ -173,7 +177,7 @@ def _probe_points(target: TargetResult) -> Iterator[Point]:
 # The projection
 
 
-def _sizes(result: RunResult) -> list[float]:
+def _projected_server_sizes(result: RunResult) -> list[float]:
     """Return the server sizes to project: one core, and the measured size. A node's
     event loop cannot use more than one core, so larger sizes are not extrapolated.
     """
@@ -183,9 +187,9 @@ def _sizes(result: RunResult) -> list[float]:
 def projection_section(result: RunResult) -> Section:
     """Return the section that projects the run to larger shops, with its error."""
     rows: list[Row] = []
-    for cores in _sizes(result):
-        if projections := [*projections_of(result, cores)]:
-            rows.append(Group(f"Servers of {cores_text(cores)}"))
+    for cores in _projected_server_sizes(result):
+        if projections := [*project_architectures(result, cores)]:
+            rows.append(GroupHeading(f"Servers of {cores_text(cores)}"))
             rows += map(_projection_row, projections)
     if not rows:
         return Section("Projection", [])
@@ -194,16 +198,16 @@ def projection_section(result: RunResult) -> Section:
         *(f"{visits:,} visits a day" for visits in DAILY_VISITS),
         *("stops scaling at", "bottleneck"),
     )
-    validations = [*validations_of(result)]
+    validations = [*check_projections(result)]
     blocks: list[Block] = [
-        Text(
+        Paragraph(
             "This is a projection, not a measurement. It gives the servers that the "
             "peak of the holiday curve needs, with no reserve for failures. Only web "
             "servers and followers are added. It is computed from CPU demand, and "
             "ignores disk, network and locks."
         ),
         Table(header, rows, sortable=False, is_numeric=True),
-        Text(_error_sentence(result, validations)),
+        Paragraph(_error_sentence(result, validations)),
         _validation_table(validations),
         Heading("Measured CPU demand"),
         _demand_table(result),
@@ -214,32 +218,35 @@ def projection_section(result: RunResult) -> Section:
 def _projection_row(projection: Projection) -> Row:
     return [
         projection.target,
-        *(plural(n, "server") if n else "no" for n in projection.servers.values()),
-        f"{number(projection.visits_per_day_max / 1e6, 2)} million",
+        *(
+            format_count(n, "server") if n else "no"
+            for n in projection.servers.values()
+        ),
+        f"{format_number(projection.visits_per_day_max / 1e6, 2)} million",
         projection.bottleneck,
     ]
 
 
-def _error_sentence(result: RunResult, validations: list[Validation]) -> str:
+def _error_sentence(result: RunResult, validations: list[ProjectionCheck]) -> str:
     if not validations:
         return (
             "Its error was not measured, because this run found the limit of no two "
             "setups of one architecture. The scenario scaling measures it."
         )
     largest = max(abs(one.error) for one in validations)
-    largest_cores = max(model.cores for model in models_of(result))
+    largest_cores = max(model.cores for model in fit_models(result))
     return (
-        f"For {plural(len(validations), 'setup')} that it was not fitted on, its error "
-        f"was at most {largest * 100:.0f} %. No server had more than "
+        f"For {format_count(len(validations), 'setup')} that it was not fitted on, its "
+        f"error was at most {largest * 100:.0f} %. No server had more than "
         f"{cores_text(largest_cores)}, so larger ones are untested."
     )
 
 
-def _validation_table(validations: list[Validation]) -> Table:
+def _validation_table(validations: list[ProjectionCheck]) -> Table:
     rows: list[Row] = [
         [
-            *(one.target, one.fitted_on, number(one.projected_orders_per_s)),
-            *(number(one.measured_orders_per_s), f"{one.error * 100:+.0f} %"),
+            *(one.target, one.fitted_on, format_number(one.projected_orders_per_s)),
+            *(format_number(one.measured_orders_per_s), f"{one.error * 100:+.0f} %"),
         ]
         for one in validations
     ]
@@ -249,12 +256,19 @@ def _validation_table(validations: list[Validation]) -> Table:
 
 def _demand_table(result: RunResult) -> Table:
     rows: list[Row] = []
-    for model in models_of(result):
+    for model in fit_models(result):
         event = "block" if VALIDATOR in model.counts else "second"
         rows += [
             [
-                *(model.target, role, f"{number(demand.fixed_s * 1000)} per {event}"),
-                *(number(demand.own_s * 1000), number(demand.shared_s * 1000)),
+                *(
+                    model.target,
+                    role,
+                    f"{format_number(demand.fixed_s * 1000)} per {event}",
+                ),
+                *(
+                    format_number(demand.own_s * 1000),
+                    format_number(demand.shared_s * 1000),
+                ),
             ]
             for role, demand in model.demands.items()
         ]
@@ -270,10 +284,10 @@ def projection_figures(result: RunResult) -> dict[str, Any]:
     return {
         "setups": [
             asdict(one) | {"servers": {str(v): n for v, n in one.servers.items()}}
-            for cores in _sizes(result)
-            for one in projections_of(result, cores)
+            for cores in _projected_server_sizes(result)
+            for one in project_architectures(result, cores)
         ],
         "errors": [
-            asdict(one) | {"error": one.error} for one in validations_of(result)
+            asdict(one) | {"error": one.error} for one in check_projections(result)
         ],
     }

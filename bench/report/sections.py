@@ -7,9 +7,9 @@ from statistics import median
 from chandlery.bench.analysis import cost, spof
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import QUANTILES
-from chandlery.bench.analysis.sweep import ProbeResult, bottleneck_of
+from chandlery.bench.analysis.sweep import ProbeResult, find_bottleneck
 from chandlery.bench.analysis.terms import (
-    has_counted,
+    has_counted_operation,
     operation_label,
 )
 from chandlery.bench.analysis.trial import OperationResult, TrialResult
@@ -22,12 +22,12 @@ from chandlery.bench.report.headline import (
 )
 from chandlery.bench.report.hosts import hosts_section
 from chandlery.bench.report.limits import (
-    limits_of,
-    main_limits,
+    all_caveats,
+    main_caveats,
 )
-from chandlery.bench.report.method import method_section, rejected_table
+from chandlery.bench.report.method import method_section, rejected_trials_table
 from chandlery.bench.report.ratios import ratio_table
-from chandlery.bench.report.regions import places_section
+from chandlery.bench.report.regions import regions_section
 from chandlery.bench.report.scaling import (
     cpu_chart,
     is_scaling_run,
@@ -39,28 +39,28 @@ from chandlery.bench.results.document import (
     NOT_AVAILABLE,
     NOT_MEASURED,
     Block,
-    Bullets,
+    BulletList,
     Cell,
     Chart,
-    Group,
+    GroupHeading,
     Heading,
+    Paragraph,
     Row,
     Section,
     Table,
-    Text,
-    number,
+    format_number,
+    format_percent,
+    format_seconds,
     number_cell,
-    percent,
     quantile_name,
-    seconds,
 )
-from chandlery.bench.workload.scenario import loads_of
+from chandlery.bench.workload.scenario import load_levels
 
-QUESTION = (
+TRUST_NOTE = (
     "A chain is needed only if no single operator may be able to change, forge or drop "
     "an order, and it gives that only if its validators have independent operators."
 )
-INFRASTRUCTURE_ONLY = (
+TRUST_SCOPE_NOTE = (
     "This table describes the servers and validators. The workload's own code may "
     "promise less: a contract can have a privileged owner, and a service can respond "
     "before it commits."
@@ -68,65 +68,71 @@ INFRASTRUCTURE_ONLY = (
 # A key of the dictionary `Descriptor.software`. Its value is the number of CPU cores
 # that a deployment may use.
 CORES = "cores"
-FEWER = {"single": "1", "database": "1 each for web and database"}
+SMALL_TARGET_CORES = {"single": "1", "database": "1 each for web and database"}
 """The number of CPU cores available to each of the smallest deployments. The report
 uses these values if a run did not record its core counts.
 """
 
 
-def sections_of(result: RunResult, shared: Collection[str] = ()) -> list[Section]:
-    """Return the report's detail sections, in reading order. `page.page_of` explains
-    `shared`.
+def detail_sections(result: RunResult, shared: Collection[str] = ()) -> list[Section]:
+    """Return the report's detail sections, in reading order. `page.markdown_report`
+    explains `shared`.
     """
     if result.is_abridged:
-        return [_sweep(result), _medians(result), _costs(result)]
-    further = limits_of(result)[len(main_limits(result)) :]
+        return [_sweep_section(result), _medians_section(result), _cost_section(result)]
+    further = all_caveats(result)[len(main_caveats(result)) :]
     further = [line for line in further if line not in shared]
-    trust = QUESTION if result.workload.is_builtin else INFRASTRUCTURE_ONLY
+    trust = TRUST_NOTE if result.workload.is_builtin else TRUST_SCOPE_NOTE
     return [
-        places_section(result),
+        regions_section(result),
         hosts_section(result),
         projection_section(result),
-        _sweep(result),
-        _medians(result),
+        _sweep_section(result),
+        _medians_section(result),
         failures_section(result),
-        Section("Single points of failure", spof.blocks_of_run(result.folder)),
-        _waits(result),
-        _costs(result),
+        Section("Single points of failure", spof.spof_report_blocks(result.folder)),
+        _latency_section(result),
+        _cost_section(result),
         failed_operations_section(result),
         audit_section(result),
-        Section("Trust", [Text(trust), trust_table(result)], published=not shared),
-        Section("Further limits", [Bullets(further)], published=True),
-        Section("Rejected trials", [rejected_table(result)], published=True),
+        Section("Trust", [Paragraph(trust), trust_table(result)], published=not shared),
+        Section("Further limits", [BulletList(further)], published=True),
+        Section("Rejected trials", [rejected_trials_table(result)], published=True),
         method_section(result),
     ]
 
 
-def _setting(result: RunResult) -> Table:
+def _cpu_cores_table(result: RunResult) -> Table:
     """Return a table of the CPU cores available to and used by each deployment. Usage
     is the median over the trials at the first load level.
     """
     rows: list[Row] = []
-    for target in result.measured:
-        trials = target.at(result.load_names[0]) or [target.shown]
+    for target in result.measured_targets:
+        trials = target.valid_trials_at(result.load_names[0]) or [
+            target.representative_trial
+        ]
         descriptor, cores = (
             target.descriptor,
             f"all {result.record.machine.cores}",
         )
         if descriptor is not None:
             is_remote = target.name in result.record.external_targets
-            fewer = "unknown" if is_remote else FEWER.get(descriptor.rung, cores)
+            fewer = (
+                "unknown"
+                if is_remote
+                else SMALL_TARGET_CORES.get(descriptor.rung, cores)
+            )
             cores = descriptor.software.get(CORES, fewer)
         roles = {c.role for c in descriptor.components} if descriptor else set()
         gaps = [t.blocks.median_interval_s for t in trials if t.blocks is not None]
-        known = [gap for gap in gaps if gap is not None]
+        known_gaps = [gap for gap in gaps if gap is not None]
         rows.append(
             [
                 *(target.name, cores),
                 _cores_used(target, trials),
-                _middle(trial.busy.generator_cores for trial in trials),
-                _middle(trial.busy.other_cores for trial in trials),
-                seconds(median(known)) if known else "no blocks",
+                _format_median(trial.busy.generator_cores for trial in trials),
+                _format_median(trial.busy.other_cores for trial in trials),
+                format_seconds(median(known_gaps)) if known_gaps else "no blocks",
                 "yes" if "cache" in roles else "no",
             ]
         )
@@ -138,27 +144,27 @@ def _setting(result: RunResult) -> Table:
 
 
 def _cores_used(target: TargetResult, trials: Sequence[TrialResult]) -> str:
-    if target.unmetered:
+    if target.unmetered_scope:
         return NOT_MEASURED
-    return _middle(trial.busy.target_cores for trial in trials)
+    return _format_median(trial.busy.target_cores for trial in trials)
 
 
-def _middle(values: Iterable[float | None]) -> str:
-    known = [value for value in values if value is not None]
-    return number(median(known), 2) if known else NOT_AVAILABLE
+def _format_median(values: Iterable[float | None]) -> str:
+    known_values = [value for value in values if value is not None]
+    return format_number(median(known_values), 2) if known_values else NOT_AVAILABLE
 
 
-def _sweep(result: RunResult) -> Section:
+def _sweep_section(result: RunResult) -> Section:
     name = quantile_name(result.scenario.sweep_objective.order_quantile)
     rows: list[Row] = []
     for target in result.targets:
         for probe in target.probes:
-            found = Cell("sustained", None, "good")
+            outcome_cell = Cell("sustained", None, "good")
             if not probe.sustained:
-                found = Cell("; ".join(probe.reasons), None, "bad")
+                outcome_cell = Cell("; ".join(probe.reasons), None, "bad")
             if not probe.is_valid:
-                why = "; ".join([f"invalid: {probe.disturbance}", *probe.reasons])
-                found = Cell(why, None, "note")
+                reasons = "; ".join([f"invalid: {probe.disturbance}", *probe.reasons])
+                outcome_cell = Cell(reasons, None, "note")
             rates = probe.sessions_per_s, probe.goodput_orders_per_s
             latencies = probe.order_p50_ms, probe.order_quantile_ms
             share = probe.generator_cpu_share
@@ -168,80 +174,100 @@ def _sweep(result: RunResult) -> Section:
                     *map(number_cell, rates),
                     *map(time_cell, latencies),
                     share_cell(share and round(share, 2)),
-                    _busiest(probe),
-                    found,
+                    _busiest_server_text(probe),
+                    outcome_cell,
                 ]
             )
-    terms = result.terms
+    terms = result.wording
     header = (
-        *("target", "sessions/s", terms.rate),
+        *("target", "sessions/s", terms.rate_unit),
         *(f"{terms.one} p50", f"{terms.one} {name}"),
         *("generator CPU", "busiest server", "result"),
     )
     meaning = (
         f"A probe is sustained if 99.9 % of its {terms.many} are acknowledged, "
-        f"{charts.judged_operations(result, 'and')} meet the latency SLO, and the "
+        f"{charts.slo_operation_names(result, 'and')} meet the latency SLO, and the "
         "backlog does not grow. A rate is sustained if most of its valid probes are."
     )
-    blocks: list[Block] = [Table(header, rows), Text(meaning, "soft")] if rows else []
+    blocks: list[Block] = (
+        [Table(header, rows), Paragraph(meaning, "soft")] if rows else []
+    )
     if not is_scaling_run(result) and (chart := scaling_chart(result)) is not None:
         blocks.insert(0, replace(chart, file=""))
     return Section("Load sweep", blocks, published=True)
 
 
-def _busiest(probe: ProbeResult) -> str:
-    server = bottleneck_of([probe])
+def _busiest_server_text(probe: ProbeResult) -> str:
+    server = find_bottleneck([probe])
     return (
-        f"{server.name}, {number(server.cores, 2)} cores" if server else NOT_AVAILABLE
+        f"{server.name}, {format_number(server.cores, 2)} cores"
+        if server
+        else NOT_AVAILABLE
     )
 
 
-def _medians(result: RunResult) -> Section:
+def _medians_section(result: RunResult) -> Section:
     """Return the section with every metric at every load level, and the ratios between
     the deployments.
     """
     rows: list[Row] = []
-    for load in loads_of(result.scenario):
-        trials = [target.at(load.name) for target in result.measured]
-        rate = f"{number(load.sessions_per_s)} sessions/s"
+    for load in load_levels(result.scenario):
+        trials = [
+            target.valid_trials_at(load.name) for target in result.measured_targets
+        ]
+        rate = f"{format_number(load.sessions_per_s)} sessions/s"
         if load.of_knee is not None:
-            rate = f"{percent(load.of_knee)} of each target's own maximum"
+            rate = f"{format_percent(load.of_knee)} of each target's own maximum"
         title = f"{load.name}: {rate}" if result.scenario.loads else "Baseline"
-        rows += [Group(title), ["Valid trials", *(str(len(some)) for some in trials)]]
+        rows += [
+            GroupHeading(title),
+            ["Valid trials", *(str(len(some)) for some in trials)],
+        ]
         for name, metric in result.metrics.items():
             if name == "cpu_ms_per_additional_order":
                 continue  # It is no marginal cost, so the report shows a curve instead.
-            if any(cells := [metric_cell(t, load.name, name) for t in result.measured]):
+            if any(
+                cells := [
+                    metric_cell(t, load.name, name) for t in result.measured_targets
+                ]
+            ):
                 label = f"{metric.words}, {metric.unit}"
                 rows.append([label, *(cell or NOT_AVAILABLE for cell in cells)])
-        if not has_counted(result.workload, load.steps or result.scenario.operations):
-            cores = (_cores_used(t, t.at(load.name)) for t in result.measured)
+        if not has_counted_operation(
+            result.workload, load.steps or result.scenario.operations
+        ):
+            cores = (
+                _cores_used(t, t.valid_trials_at(load.name))
+                for t in result.measured_targets
+            )
             rows.append(["CPU, cores", *cores])
-    header = ["", *(target.name for target in result.measured)]
+    header = ["", *(target.name for target in result.measured_targets)]
     blocks: list[Block] = [Table(header, rows, sortable=False, is_numeric=True)]
     if (ratios := ratio_table(result)).rows:
         blocks += [Heading("Ratios at equal offered load"), ratios]
-    return Section("Medians by load", blocks if result.measured else [], published=True)
+    return Section(
+        "Medians by load", blocks if result.measured_targets else [], published=True
+    )
 
 
-def _waits(result: RunResult) -> Section:
+def _latency_section(result: RunResult) -> Section:
     workload = result.workload
     has_steps = workload.is_builtin or result.scenario.requests_per_session > 1
     rows: list[Row] = [
         _latency_row(
             target.name, operation_label(workload, operation.operation), operation
         )
-        for target in result.measured
-        for shown in [target.shown]
+        for target in result.measured_targets
+        for shown in [target.representative_trial]
         for operation in (*shown.operations.values(), *[shown.journey] * has_steps)
     ]
-    written = result.terms.one if workload.writes else "transaction"
+    written = result.wording.one if workload.writes else "transaction"
     sessions = " A session's latency is the sum of its steps, without think time."
     header = (
         *("target", "operation", "count", "not ok", "retried"),
         *(*map(quantile_name, QUANTILES), "max", "service p50", "accepted p50"),
     )
-    meaning = Text(
+    meaning = Paragraph(
         "Latency runs from the intended start to the acknowledgement; on a chain, to "
         "the final block. n/a means too few samples. Service time runs from the first "
         f"request, and 'accepted' until a node admitted the {written}."
@@ -272,21 +298,25 @@ def _percentile_charts(result: RunResult) -> list[Chart]:
     metrics = [metric for metric in result.metrics.values() if metric.operation]
     titles = {m.operation: m.words.removesuffix(" p50") for m in metrics}
     if len(measured := result.workload.counted) == 1:
-        titles = {measured[0]: f"{result.terms.subject} latency", **titles}
+        titles = {measured[0]: f"{result.wording.subject} latency", **titles}
     several = len(result.load_names) > 1
     return [
         charts.percentile_chart(
             result, name, load.name, title + f", {load.name}" * several
         )
-        for load in (loads_of(result.scenario) if result.measured else ())
+        for load in (load_levels(result.scenario) if result.measured_targets else ())
         for name, title in titles.items()
         if name in (load.steps or result.scenario.operations)
     ]
 
 
-def _costs(result: RunResult) -> Section:
+def _cost_section(result: RunResult) -> Section:
     priced = cost.price_blocks(result.folder)
-    drawn = [cpu_chart(result), charts.cost_chart(result)] if result.measured else []
-    blocks: list[Block] = [_setting(result), *filter(None, drawn), *priced]
-    blocks += cost.blocks_of_run(result.folder)
+    drawn = (
+        [cpu_chart(result), charts.cost_chart(result)]
+        if result.measured_targets
+        else []
+    )
+    blocks: list[Block] = [_cpu_cores_table(result), *filter(None, drawn), *priced]
+    blocks += cost.cost_report_blocks(result.folder)
     return Section("Resources", blocks, published=True)

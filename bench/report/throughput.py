@@ -3,22 +3,22 @@
 import math
 from collections.abc import Sequence
 
-from chandlery.bench.analysis.run import RunResult, TargetResult, capacity_of
+from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
 from chandlery.bench.analysis.sweep import (
-    FAST_MS,
+    LOW_LATENCY_LIMIT_MS,
     SATURATED_SHARE,
     Capacity,
     ProbeResult,
     ServerLoad,
-    by_rate,
-    capacity_from,
+    capacity_from_probes,
+    probes_by_rate,
     undecided_reason,
 )
 from chandlery.bench.analysis.terms import (
-    terms_of,
+    workload_wording,
 )
-from chandlery.bench.results.allowance import QUOTA, Allowance
-from chandlery.bench.results.document import NOT_MEASURED, number, plural
+from chandlery.bench.results.allowance import QUOTA, CpuAllowance
+from chandlery.bench.results.document import NOT_MEASURED, format_count, format_number
 from chandlery.bench.workload.scenario import Scenario
 
 QUOTA_CAVEAT = (
@@ -29,10 +29,10 @@ QUOTA_CAVEAT = (
 
 def cores_text(cores: float) -> str:
     """Format a number of cores, as in "0.2 core" or "2 cores"."""
-    return f"{number(cores)} core{'s' * (cores > 1)}"
+    return f"{format_number(cores)} core{'s' * (cores > 1)}"
 
 
-def allowance_sentence(allowance: Allowance) -> str:
+def allowance_sentence(allowance: CpuAllowance) -> str:
     """Say how much CPU each server has in the load sweep, or why it is not limited."""
     if not allowance.method:
         return (
@@ -45,7 +45,7 @@ def allowance_sentence(allowance: Allowance) -> str:
     )
 
 
-def allowance_caveat(allowance: Allowance) -> str:
+def allowance_caveat(allowance: CpuAllowance) -> str:
     """Return what limits the meaning of a run's throughput figures."""
     caveat = f" {QUOTA_CAVEAT}" * (allowance.method == QUOTA)
     return allowance_sentence(allowance) + caveat
@@ -56,26 +56,26 @@ def latency_limits(result: RunResult) -> list[float]:
     each limit. The last limit is the scenario's latency SLO.
     """
     slo_ms = result.scenario.objective.order_latency_ms
-    return [FAST_MS, slo_ms] if slo_ms > FAST_MS else [slo_ms]
+    return [LOW_LATENCY_LIMIT_MS, slo_ms] if slo_ms > LOW_LATENCY_LIMIT_MS else [slo_ms]
 
 
 def range_text(capacity: Capacity, servers: float = 1) -> str:
     """Format a throughput range in orders per second, divided by `servers`."""
-    low = number(capacity.orders_per_s / servers)
+    low = format_number(capacity.orders_per_s / servers)
     if capacity.refused_per_s is None:
         return f"at least {low}"
-    return f"{low} to {number(capacity.refused_per_s / servers)}"
+    return f"{low} to {format_number(capacity.refused_per_s / servers)}"
 
 
 def _result_text(
     scenario: Scenario, probes: Sequence[ProbeResult], latency_ms: float
 ) -> str:
-    found = capacity_from(probes, scenario.orders_per_session, latency_ms)
-    if found is not None:
-        return range_text(found)
-    for rate, those in sorted(by_rate(probes).items()):
-        if not undecided_reason(those, latency_ms):
-            return f"below {number(rate * scenario.orders_per_session)}"
+    capacity = capacity_from_probes(probes, scenario.orders_per_session, latency_ms)
+    if capacity is not None:
+        return range_text(capacity)
+    for rate, rate_probes in sorted(probes_by_rate(probes).items()):
+        if not undecided_reason(rate_probes, latency_ms):
+            return f"below {format_number(rate * scenario.orders_per_session)}"
     return NOT_MEASURED
 
 
@@ -96,29 +96,31 @@ def sweep_line(scenario: Scenario, probes: Sequence[ProbeResult]) -> str:
     """Return the progress line for a load sweep that has just ended."""
     text = _result_text(scenario, probes, math.inf)
     line = (
-        text if text == NOT_MEASURED else f"{text} {terms_of(scenario.workload).rate}"
+        text
+        if text == NOT_MEASURED
+        else f"{text} {workload_wording(scenario.workload).rate_unit}"
     )
-    limit = _limit_text(scenario, probes)
+    limit = _bottleneck_text(scenario, probes)
     return f"{line}; limited by: {limit}" if limit else line
 
 
-def limit_cell(result: RunResult, target: TargetResult) -> str | None:
+def bottleneck_cell(result: RunResult, target: TargetResult) -> str | None:
     """Name what limited a target's throughput, or return None if that is unknown."""
     if not target.probes or target.is_sweep_aborted:
         return None
-    return _limit_text(result.scenario, target.probes) or None
+    return _bottleneck_text(result.scenario, target.probes) or None
 
 
-def _limit_text(scenario: Scenario, probes: Sequence[ProbeResult]) -> str:
-    found = capacity_from(probes, scenario.orders_per_session)
-    if found is None:
-        return undecided_reason(min(by_rate(probes).items())[1], math.inf)
-    if found.undecided or found.bottleneck is None:
-        return found.undecided
-    if (share := found.bottleneck.utilization) is not None:
-        name = bottleneck_name(found.bottleneck)
+def _bottleneck_text(scenario: Scenario, probes: Sequence[ProbeResult]) -> str:
+    capacity = capacity_from_probes(probes, scenario.orders_per_session)
+    if capacity is None:
+        return undecided_reason(min(probes_by_rate(probes).items())[1], math.inf)
+    if capacity.undecided or capacity.bottleneck is None:
+        return capacity.undecided
+    if (share := capacity.bottleneck.utilization) is not None:
+        name = bottleneck_name(capacity.bottleneck)
         return f"{name}, {min(share, 1) * 100:.0f} % CPU"
-    at_limit = by_rate(probes)[found.refused_sessions_per_s or 0.0]
+    at_limit = probes_by_rate(probes)[capacity.refused_sessions_per_s or 0.0]
     is_full = any((p.machine_share or 0) >= SATURATED_SHARE for p in at_limit)
     return "shared machine's CPU" if is_full else ""
 
@@ -129,46 +131,53 @@ def bottleneck_name(server: ServerLoad) -> str:
     return server.role if is_saturated else f"latency; busiest: {server.role}"
 
 
-def servers_of(target: TargetResult) -> Sequence[ServerLoad]:
+def sweep_servers(target: TargetResult) -> Sequence[ServerLoad]:
     """Return a target's servers, if they had an allowance in its load sweep."""
     servers = next((probe.servers for probe in target.probes if probe.servers), ())
     return [server for server in servers if server.allowance]
 
 
-def standard_servers(result: RunResult, target: TargetResult) -> float:
+def standard_server_count(result: RunResult, target: TargetResult) -> float:
     """Return the number of a target's servers, counting larger ones by their size."""
-    cores = sum(server.allowance or 0.0 for server in servers_of(target))
+    cores = sum(server.allowance or 0.0 for server in sweep_servers(target))
     return round(cores / (result.allowance.cores or math.inf), 6)
 
 
 def servers_cell(target: TargetResult) -> str | None:
     """Format the number and size of a target's servers."""
-    if not (servers := servers_of(target)):
+    if not (servers := sweep_servers(target)):
         return None
     return f"{len(servers)} of {cores_text(servers[0].allowance or 0.0)}"
 
 
 def per_server_cell(result: RunResult, target: TargetResult) -> str | None:
     """Format a target's throughput per server of the standard size."""
-    found, servers = capacity_of(result, target), standard_servers(result, target)
-    return range_text(found, servers) if found and servers else None
+    capacity, servers = (
+        target_capacity(result, target),
+        standard_server_count(result, target),
+    )
+    return range_text(capacity, servers) if capacity and servers else None
 
 
 def ranking_sentence(result: RunResult) -> str:
     """Name the target with the highest throughput. Return "" unless the servers had an
     equal allowance, and that target's range lies above those of all others.
     """
-    found = [(capacity_of(result, target), target) for target in result.targets]
-    ranges = [(capacity, target) for capacity, target in found if capacity is not None]
-    if not result.allowance.method or len(ranges) < max(2, len(found)):
+    capacities = [
+        (target_capacity(result, target), target) for target in result.targets
+    ]
+    ranges = [
+        (capacity, target) for capacity, target in capacities if capacity is not None
+    ]
+    if not result.allowance.method or len(ranges) < max(2, len(capacities)):
         return ""
     best, target = max(ranges, key=lambda pair: pair[0].orders_per_s)
     others = (c.refused_per_s or math.inf for c, one in ranges if one is not target)
     if max(others) > best.orders_per_s:
         return ""
-    rate = f"{range_text(best)} {result.terms.rate}"
-    said = f"{target.name} had the highest throughput: {rate}"
-    if servers := servers_of(target):
+    rate = f"{range_text(best)} {result.wording.rate_unit}"
+    sentence = f"{target.name} had the highest throughput: {rate}"
+    if servers := sweep_servers(target):
         size = cores_text(servers[0].allowance or 0.0)
-        said += f", on {plural(len(servers), 'server')} of {size}"
-    return f"In the load sweep, {said}."
+        sentence += f", on {format_count(len(servers), 'server')} of {size}"
+    return f"In the load sweep, {sentence}."

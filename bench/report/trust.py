@@ -13,22 +13,22 @@ Byzantine validator: a single one can replace a block that was already acknowled
 from collections import Counter
 from dataclasses import dataclass
 
-from chandlery.bench.analysis.advice import is_bft, liars_survived, validators_of
+from chandlery.bench.analysis.advice import byzantine_tolerated, is_bft, validator_count
 from chandlery.bench.analysis.run import RunResult
-from chandlery.bench.analysis.terms import terms_of
+from chandlery.bench.analysis.terms import workload_wording
 from chandlery.bench.results.descriptor import Descriptor
-from chandlery.bench.results.document import Table, listed
+from chandlery.bench.results.document import Table, join_with_and
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.shop import SHOP
 
 # Roles that are not a single point of failure even with one instance. If the cache
 # fails, reads go to the database and are only slower.
-SPARABLE = ("cache",)
+OPTIONAL_ROLES = ("cache",)
 UNKNOWN = "unknown"
 
 
 @dataclass(frozen=True, slots=True)
-class Trust:
+class TrustAssumptions:
     """Table cells that say whom a deployment's users must trust, and which failures the
     deployment tolerates.
     """
@@ -39,28 +39,30 @@ class Trust:
     durability: str
 
 
-def trust_of(descriptor: Descriptor) -> Trust:
+def trust_assumptions(descriptor: Descriptor) -> TrustAssumptions:
     """Return whom a deployment's users must trust, and which failures it tolerates."""
     durability = descriptor.durability
     if descriptor.world == "central":
         crashes = _crashes_tolerated(descriptor)
         if descriptor.has_external_database:
             crashes += f"; {UNKNOWN} for the external database"
-        return Trust("the operator", crashes, "0", durability)
-    count, faulty = validators_of(descriptor), liars_survived(descriptor)
+        return TrustAssumptions("the operator", crashes, "0", durability)
+    count, faulty = validator_count(descriptor), byzantine_tolerated(descriptor)
     if not count:
-        return Trust(UNKNOWN, UNKNOWN, UNKNOWN, durability)
+        return TrustAssumptions(UNKNOWN, UNKNOWN, UNKNOWN, durability)
     source = f" ({descriptor.consensus.source})" if descriptor.consensus else ""
     spare = faulty if is_bft(descriptor) else (count - 1) // 2
     crash = f"any {spare} of {count} validators" if spare else "none"
     if not faulty:
-        return Trust(f"every validator's operator{source}", crash, "0", durability)
-    return Trust(
+        return TrustAssumptions(
+            f"every validator's operator{source}", crash, "0", durability
+        )
+    return TrustAssumptions(
         f"no single operator{source}", crash, f"{faulty} of {count}", durability
     )
 
 
-def quorum(validators: int) -> int:
+def quorum_size(validators: int) -> int:
     """Return the quorum size: two thirds of the validators, rounded up."""
     return -(-2 * validators // 3)
 
@@ -69,14 +71,16 @@ def colluders_needed(validators: int) -> tuple[int, int]:
     """Return the number of colluding validators needed to halt the chain, and the
     number needed to fork it.
     """
-    return validators - quorum(validators) + 1, 2 * quorum(validators) - validators
+    return validators - quorum_size(validators) + 1, 2 * quorum_size(
+        validators
+    ) - validators
 
 
-def weakness(
+def describe_operator_risk(
     descriptor: Descriptor, is_verified: bool, workload: WorkloadProfile = SHOP
 ) -> str:
     """Describe the harm that dishonest operators of a deployment can do."""
-    count, terms = validators_of(descriptor), terms_of(workload)
+    count, terms = validator_count(descriptor), workload_wording(workload)
     if descriptor.world == "central" or count == 1:
         stored = terms.one if workload.writes else "data"
         return f"the operator can rewrite or drop any {stored}"
@@ -96,19 +100,30 @@ def weakness(
 
 def _crashes_tolerated(descriptor: Descriptor) -> str:
     roles = Counter(component.role for component in descriptor.components)
-    spare = [role for role, count in roles.items() if count > 1 or role in SPARABLE]
+    spare = [
+        role for role, count in roles.items() if count > 1 or role in OPTIONAL_ROLES
+    ]
     single = [role for role in roles if role not in spare]
     text = f"one {', one '.join(spare)}" if spare else "none"
-    return f"{text} (single point of failure: {listed(single)})" if single else text
+    return (
+        f"{text} (single point of failure: {join_with_and(single)})" if single else text
+    )
 
 
 def trust_table(result: RunResult) -> Table:
     """Return a table of the trust assumptions of every benchmarked deployment."""
-    known = [(t.name, trust_of(t.descriptor)) for t in result.targets if t.descriptor]
-    noun = result.terms.one if result.workload.writes else "write"
+    trust_by_target = [
+        (t.name, trust_assumptions(t.descriptor))
+        for t in result.targets
+        if t.descriptor
+    ]
+    noun = result.wording.one if result.workload.writes else "write"
     header = (
         *("target", "who must be trusted", "failures tolerated"),
         *("Byzantine operators tolerated", f"durability of an acknowledged {noun}"),
     )
-    rows = [[name, t.operators, t.crash, t.liar, t.durability] for name, t in known]
+    rows = [
+        [name, t.operators, t.crash, t.liar, t.durability]
+        for name, t in trust_by_target
+    ]
     return Table(header, rows, sortable=False)

@@ -4,17 +4,17 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from chandlery.bench.results.folder import restored
+from chandlery.bench.results.folder import from_json_data
 
-ALLOWANCE = "allowance"
+ALLOWANCE_KEY = "allowance"
 """The key of the allowance in a run's manifest."""
-SERVER_CORES = "server_cores"
+SERVER_CORES_KEY = "server_cores"
 """The key under which a probe stores the allowance of each of its target's servers."""
 AFFINITY, QUOTA = "CPU affinity", "CPU quota"
 
 
 @dataclass(frozen=True, slots=True)
-class Allowance:
+class CpuAllowance:
     """The CPU that each server of the standard size may use during a load sweep.
 
     `method` is AFFINITY or QUOTA. It is empty if the servers are not limited, and
@@ -27,7 +27,9 @@ class Allowance:
     reason: str = "they all shared the machine"
 
 
-def allowance_of(manifest: Mapping[str, Any]) -> Allowance:
+def stored_allowance(manifest: Mapping[str, Any]) -> CpuAllowance:
     """Return the allowance of a run. Runs of earlier releases had none."""
-    allowance: Allowance = restored(Allowance, manifest.get(ALLOWANCE, {}))
+    allowance: CpuAllowance = from_json_data(
+        CpuAllowance, manifest.get(ALLOWANCE_KEY, {})
+    )
     return allowance

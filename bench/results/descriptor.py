@@ -14,11 +14,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 from urllib.parse import urlsplit
 
-from chandlery.bench.errors import BenchError, Fields, reading, shown
+from chandlery.bench.errors import (
+    BenchError,
+    Fields,
+    converting_read_errors,
+    format_redacted_value,
+)
 from chandlery.bench.workload.declared import Consensus, Limits
 from chandlery.common.documents import read_json
-from chandlery.common.settings import Within
-from chandlery.common.showing import shown_url
+from chandlery.common.settings import NumberRange
+from chandlery.common.showing import redact_url
 
 if TYPE_CHECKING:
     from chandlery.bench.workload.sites import Site
@@ -26,16 +31,16 @@ if TYPE_CHECKING:
 SCHEMA = 1
 # The key in `Descriptor.software` that describes the target's failure detection
 # timeouts.
-DETECTION = "failure detection"
-CHECKED_EVERY_S = 0.5  # the interval of the clients' health checks
-WORLDS = ("chain", "central")
+DETECTION_KEY = "failure detection"
+HEALTH_CHECK_PERIOD_S = 0.5  # the interval of the clients' health checks
+BACKENDS = ("chain", "central")
 PROTOCOLS = ("jsonrpc", "http")
 # Limit on the length of a Unix socket path; `sun_path` holds 108 bytes including the
 # NUL.
 SOCKET_PATH_BYTES_MAX = 100
 
 
-PLAIN = {
+TOPOLOGY_DESCRIPTIONS = {
     "single": "one server",
     "horizontal": "several web servers on one database",
     "replicated": "a replicated database",
@@ -64,18 +69,18 @@ target's description.
 """
 
 
-def plain_name_of(descriptor: Mapping[str, Any], name: str) -> str:
+def describe_target(descriptor: Mapping[str, Any], name: str) -> str:
     """Return a plain-language description of a target, or its name if there is none."""
-    kind = _kind_of(descriptor, name)
+    kind = _describe_architecture(descriptor, name)
     if kind == name:
         return name
-    found = [
+    matches = [
         (re.match(pattern, name), words) for pattern, words in OPTION_PHRASES.items()
     ]
-    return kind + "".join(match.expand(words) for match, words in found if match)
+    return kind + "".join(match.expand(words) for match, words in matches if match)
 
 
-def _kind_of(descriptor: Mapping[str, Any], name: str) -> str:
+def _describe_architecture(descriptor: Mapping[str, Any], name: str) -> str:
     if descriptor.get("world") == "chain":
         roles = [part["role"] for part in descriptor["components"]]
         consensus = descriptor.get("consensus")
@@ -85,7 +90,7 @@ def _kind_of(descriptor: Mapping[str, Any], name: str) -> str:
         )
     if web := re.match(r"horizontal.*-web-(\d)\b", name):
         return f"{web[1]} web server{'s' * (web[1] != '1')} on one database"
-    return PLAIN.get(descriptor.get("rung", name), name)
+    return TOPOLOGY_DESCRIPTIONS.get(descriptor.get("rung", name), name)
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,12 +135,12 @@ class Link:
 
 
 @dataclass(frozen=True, slots=True)
-class ChainFacts:
+class ChainIdentity:
     """The values that identify a chain, so that clients can verify that they use the
     right one.
     """
 
-    chain_id: Annotated[int, Within(0, 2**63)]
+    chain_id: Annotated[int, NumberRange(0, 2**63)]
     """The chain id."""
     genesis_hash: str
     """The hash of the genesis block."""
@@ -167,7 +172,7 @@ class Descriptor:
     """The components of the target. The list may be empty."""
     links: tuple[Link, ...]
     """The connections between components, which network faults can affect. Optional."""
-    chain: ChainFacts | None
+    chain: ChainIdentity | None
     """The identity of the chain, present only if `world` is `chain`."""
     durability: str
     """A text for reports that says how durable a write is when it is acknowledged."""
@@ -184,7 +189,7 @@ class Descriptor:
         """Return the descriptor as JSON for the run's folder, without URL secrets."""
         data = {"schema": SCHEMA, **asdict(self)}
         for endpoint in data["endpoints"]:
-            endpoint["url"] = shown_url(endpoint["url"])
+            endpoint["url"] = redact_url(endpoint["url"])
         data["links"] = [
             {"from": link.source, "to": link.target, "address": link.address}
             for link in self.links
@@ -197,10 +202,10 @@ class Descriptor:
     @property
     def has_external_database(self) -> bool:
         """Whether the shop uses a database server that is none of its components."""
-        has_own = self.component_with(("database", "server")) is not None
-        return self.component_with(("web",)) is not None and not has_own
+        has_own = self.find_component_by_role(("database", "server")) is not None
+        return self.find_component_by_role(("web",)) is not None and not has_own
 
-    def component_with(self, roles: tuple[str, ...]) -> Component | None:
+    def find_component_by_role(self, roles: tuple[str, ...]) -> Component | None:
         """Return the first component with a role in `roles`, trying the roles in the
         given order.
         """
@@ -217,7 +222,7 @@ def load_descriptor(path: Path) -> Descriptor:
         raise BenchError(
             f"{path} does not exist; is the target up? Its supervisor writes it"
         )
-    with reading():
+    with converting_read_errors():
         data = read_json(path)
     return parse_descriptor(data, str(path))
 
@@ -225,31 +230,33 @@ def load_descriptor(path: Path) -> Descriptor:
 def parse_descriptor(data: object, where: str = "descriptor") -> Descriptor:
     """Build a descriptor from decoded JSON. Raises BenchError for an invalid field."""
     fields = Fields(data, where)
-    fields.expect(Descriptor.__slots__)
-    schema = fields.integer("schema")
+    fields.declare_names(Descriptor.__slots__)
+    schema = fields.read_integer("schema")
     if schema != SCHEMA:
         raise BenchError(f"{where}: schema {schema} is unknown; this bench reads 1")
-    world = fields.choice("world", WORLDS)
+    backend = fields.read_choice("world", BACKENDS)
     chain = None
-    if world == "chain":
-        chain = fields.inner("chain").record(ChainFacts, genesis="")
+    if backend == "chain":
+        chain = fields.read_table("chain").read_dataclass(ChainIdentity, genesis="")
     descriptor = Descriptor(
-        world=world,
+        world=backend,
         rung=fields.text("rung"),
-        endpoints=tuple(_endpoint(item) for item in fields.list_of("endpoints")),
-        control=_control(fields),
-        components=tuple(
-            item.record(Component) for item in fields.list_of("components")
+        endpoints=tuple(
+            _parse_endpoint(item) for item in fields.read_tables("endpoints")
         ),
-        links=tuple(_link(item) for item in fields.list_of("links", [])),
+        control=_parse_control_path(fields),
+        components=tuple(
+            item.read_dataclass(Component) for item in fields.read_tables("components")
+        ),
+        links=tuple(_parse_link(item) for item in fields.read_tables("links", [])),
         chain=chain,
         durability=fields.text("durability"),
-        software=_software(fields),
-        consensus=_optional(fields, "consensus", Consensus),
-        limits=_optional(fields, "limits", Limits),
+        software=_parse_software(fields),
+        consensus=_optional_record(fields, "consensus", Consensus),
+        limits=_optional_record(fields, "limits", Limits),
     )
-    fields.finish()
-    if world == "central" and not descriptor.component_with(("database",)):
+    fields.reject_unknown()
+    if backend == "central" and not descriptor.find_component_by_role(("database",)):
         # This shop uses an external PostgreSQL server, which the benchmark does not
         # control. Drop the network links to that server, because no fault can be
         # injected there.
@@ -259,55 +266,60 @@ def parse_descriptor(data: object, where: str = "descriptor") -> Descriptor:
     return descriptor
 
 
-def _optional(fields: Fields, name: str, kind: type) -> Any:
-    return None if fields.take(name, None) is None else fields.inner(name).record(kind)
+def _optional_record(fields: Fields, name: str, kind: type) -> Any:
+    return (
+        None
+        if fields.read_raw(name, None) is None
+        else fields.read_table(name).read_dataclass(kind)
+    )
 
 
-def node_url(url: str) -> str:
+def normalize_node_url(url: str) -> str:
     """Remove the trailing slash from a URL whose path is just "/". Other trailing
     slashes are kept, because a proxy may serve /eth/ but not /eth.
     """
     return url.removesuffix("/") if urlsplit(url).path == "/" else url
 
 
-def _endpoint(fields: Fields) -> Endpoint:
+def _parse_endpoint(fields: Fields) -> Endpoint:
     url = fields.text("url")
     if not url.startswith(("http://", "https://")):
         raise BenchError(
-            f"{fields.where}.url: http:// or https:// is needed, not {shown(url)}"
+            f"{fields.table_name}.url: http:// or https:// is needed, not "
+            f"{format_redacted_value(url)}"
         )
-    protocol = fields.choice("protocol", PROTOCOLS)
+    protocol = fields.read_choice("protocol", PROTOCOLS)
     # Request paths are appended to a web API's URL, so it must not end in a slash.
-    url = node_url(url) if protocol == "jsonrpc" else url.rstrip("/")
+    url = normalize_node_url(url) if protocol == "jsonrpc" else url.rstrip("/")
     endpoint = Endpoint(url, protocol, fields.text("component"))
-    fields.finish()
+    fields.reject_unknown()
     return endpoint
 
 
-def _link(fields: Fields) -> Link:
+def _parse_link(fields: Fields) -> Link:
     link = Link(fields.text("from"), fields.text("to"), fields.text("address"))
-    fields.finish()
+    fields.reject_unknown()
     return link
 
 
-def _control(fields: Fields) -> str | None:
-    path = fields.take("control", None)
+def _parse_control_path(fields: Fields) -> str | None:
+    path = fields.read_raw("control", None)
     if path is None:
         return None
     if not isinstance(path, str) or not path.startswith("/"):
-        raise BenchError(f"{fields.where}.control: an absolute path is needed")
+        raise BenchError(f"{fields.table_name}.control: an absolute path is needed")
     if len(path.encode()) >= SOCKET_PATH_BYTES_MAX:
         raise BenchError(
-            f"{fields.where}.control: longer than a Unix socket allows; "
+            f"{fields.table_name}.control: longer than a Unix socket allows; "
             "use a target directory with a shorter path"
         )
     return path
 
 
-def _software(fields: Fields) -> dict[str, str]:
-    table = fields.take("software", {})
+def _parse_software(fields: Fields) -> dict[str, str]:
+    table = fields.read_raw("software", {})
     if not isinstance(table, dict):
-        raise BenchError(f"{fields.where}.software: a table of versions is needed")
+        raise BenchError(f"{fields.table_name}.software: a table of versions is needed")
     return {str(name): str(version) for name, version in table.items()}
 
 
@@ -332,66 +344,81 @@ STANDBY = "standby"  # any database of a cluster that is not the primary
 FOLLOWER = "follower"  # a node of a chain that does not vote
 WEB_SERVERS_MAX = 8
 STANDBYS_MAX = 4
-PLACE = "place"  # The role recorded for a fault that hits a whole geographic site.
+SITE_ROLE = "place"  # The role recorded for a fault that hits a whole geographic site.
 # Maps component names to roles. The current primary database appears as an extra entry
 # named "primary".
 ComponentRoles = Mapping[str, str]
 
-_CLUSTER = {**dict.fromkeys(("db1", "db2", "db3"), "database"), PRIMARY: PRIMARY}
-_APPS = {"app1": "web", "app2": "web", "balancer": "balancer"}
-_CACHED = {**_CLUSTER, **_APPS, "cache": "cache"}
-_REDUNDANT = {**_CLUSTER, **_APPS, "balancer2": "balancer"}
-_EDGES = dict.fromkeys(("edge-eu", "edge-us", "edge-ap"), "edge")
-RUNG_COMPONENTS: dict[str, ComponentRoles] = {
+_DATABASE_COMPONENTS = {
+    **dict.fromkeys(("db1", "db2", "db3"), "database"),
+    PRIMARY: PRIMARY,
+}
+_WEB_COMPONENTS = {"app1": "web", "app2": "web", "balancer": "balancer"}
+_CACHED_COMPONENTS = {**_DATABASE_COMPONENTS, **_WEB_COMPONENTS, "cache": "cache"}
+_REDUNDANT_COMPONENTS = {
+    **_DATABASE_COMPONENTS,
+    **_WEB_COMPONENTS,
+    "balancer2": "balancer",
+}
+_EDGE_COMPONENTS = dict.fromkeys(("edge-eu", "edge-us", "edge-ap"), "edge")
+COMPONENTS_BY_TOPOLOGY: dict[str, ComponentRoles] = {
     "single": {"server": "server"},
     "database": {"database": "database", "app1": "web"},
     "vertical": {"database": "database", "app1": "web"},
-    "horizontal": {"database": "database", **_APPS},
-    "replicated": {**_CLUSTER, **_APPS},
-    "cached": _CACHED,
-    "cdn": {**_CACHED, **_EDGES, "dns1": "dns", "dns2": "dns"},
-    "redundant": _REDUNDANT,
-    "multi-region": {**_REDUNDANT, "dns1": "dns", "dns2": "dns"},
+    "horizontal": {"database": "database", **_WEB_COMPONENTS},
+    "replicated": {**_DATABASE_COMPONENTS, **_WEB_COMPONENTS},
+    "cached": _CACHED_COMPONENTS,
+    "cdn": {**_CACHED_COMPONENTS, **_EDGE_COMPONENTS, "dns1": "dns", "dns2": "dns"},
+    "redundant": _REDUNDANT_COMPONENTS,
+    "multi-region": {**_REDUNDANT_COMPONENTS, "dns1": "dns", "dns2": "dns"},
 }
 ROLES = frozenset(
     {"validator", FOLLOWER}
-    | {role for parts in RUNG_COMPONENTS.values() for role in parts.values()}
+    | {role for parts in COMPONENTS_BY_TOPOLOGY.values() for role in parts.values()}
 )
 COMPONENT_ROLES = ROLES - {PRIMARY}
 
 
 # The data from which `bench/live/static/picture.js` draws a target
-BIGGER = "vertical"
-PEOPLE = "people"
-NAMES = {"app": "Server", "db": "Database", "dns": "Name server", PEOPLE: "Shoppers"}
-REGIONS = {"eu": "Europe", "us": "America", "ap": "Asia"}
+VERTICAL_TOPOLOGY = "vertical"
+CUSTOMERS_ID = "people"
+LABEL_BY_PREFIX = {
+    "app": "Server",
+    "db": "Database",
+    "dns": "Name server",
+    CUSTOMERS_ID: "Shoppers",
+}
+REGION_LABELS = {"eu": "Europe", "us": "America", "ap": "Asia"}
 
 
-def drawing_of(descriptor: Mapping[str, Any]) -> dict[str, Any]:
+def topology_diagram(descriptor: Mapping[str, Any]) -> dict[str, Any]:
     """Return the diagram of a healthy target. Links point from client to server."""
-    named = defaultdict[str, list[str]](list)
+    names_by_role = defaultdict[str, list[str]](list)
     for part in descriptor["components"]:
-        named[part["role"]].append(part["name"])
-    entrances = [each["component"] for each in descriptor["endpoints"]]
+        names_by_role[part["role"]].append(part["name"])
+    entry_components = [each["component"] for each in descriptor["endpoints"]]
     dialled = [(link["from"], link["to"]) for link in descriptor["links"]]
     pairs = [
-        *product([PEOPLE], named["dns"] + (named["edge"] or entrances)),
-        *(pair for pair in dialled if pair[0] not in named["dns"]),
-        *product(named["web"], named["cache"]),
+        *product(
+            [CUSTOMERS_ID],
+            names_by_role["dns"] + (names_by_role["edge"] or entry_components),
+        ),
+        *(pair for pair in dialled if pair[0] not in names_by_role["dns"]),
+        *product(names_by_role["web"], names_by_role["cache"]),
     ]
-    title = plain_name_of(descriptor, descriptor["rung"])
+    title = describe_target(descriptor, descriptor["rung"])
     parts = [(part["name"], part["role"]) for part in descriptor["components"]]
     return {
         "title": title[:1].upper() + title[1:],
         "parts": [
-            drawn_part(name, role, descriptor["rung"])
-            for name, role in [(PEOPLE, PEOPLE), *parts]
+            component_diagram_entry(name, role, descriptor["rung"])
+            for name, role in [(CUSTOMERS_ID, CUSTOMERS_ID), *parts]
         ],
         "links": [{"from": source, "to": target} for source, target in pairs],
     }
 
 
-def drawn_places(
+def site_diagram_entries(
     descriptor: Mapping[str, Any], sites: "Sequence[Site]", site_of: Mapping[str, int]
 ) -> list[dict[str, Any]]:
     """Return each site's coordinates, if known, and its components, for
@@ -408,26 +435,34 @@ def drawn_places(
         {
             "name": site.name,
             "at": position(site.name),
-            "holds": [drawn_part(*part) for part in parts if site_of[part[0]] == here],
+            "holds": [
+                component_diagram_entry(*part)
+                for part in parts
+                if site_of[part[0]] == here
+            ],
         }
         for here, site in enumerate(sites)
     ]
 
 
-def drawn_part(name: str, role: str, rung: str = "") -> dict[str, Any]:
+def component_diagram_entry(name: str, role: str, rung: str = "") -> dict[str, Any]:
     """Return the diagram entry of a healthy component. In the `vertical` topology,
     which uses bigger machines, the entry is marked as big.
     """
-    kind = role if role in (PEOPLE, *ROLES - {"web", FOLLOWER}) else "server"
+    kind = role if role in (CUSTOMERS_ID, *ROLES - {"web", FOLLOWER}) else "server"
     part = {"id": name, "kind": kind, "label": label_of(name), "state": "up"}
-    return {**part, "big": True} if rung == BIGGER and role != PEOPLE else part
+    return (
+        {**part, "big": True}
+        if rung == VERTICAL_TOPOLOGY and role != CUSTOMERS_ID
+        else part
+    )
 
 
 def label_of(name: str) -> str:
     """Return a component's display label, such as "Database 1" for db1."""
     if name.startswith("edge-"):
         region = name.removeprefix("edge-")
-        return f"Edge {REGIONS.get(region, region)}"
+        return f"Edge {REGION_LABELS.get(region, region)}"
     stem = name.rstrip("0123456789")
-    words = NAMES.get(stem, stem.capitalize())
-    return f"{words} {name.removeprefix(stem)}".strip()
+    label = LABEL_BY_PREFIX.get(stem, stem.capitalize())
+    return f"{label} {name.removeprefix(stem)}".strip()

@@ -1,10 +1,10 @@
 """A report as plain data, with renderers for HTML, Markdown and the terminal.
 
-    section = Section("What was found", [Text("Two shops."), Table(("shop",), [["a"]])])
+    section = Section("Results", [Paragraph("Two shops."), Table(("shop",), [["a"]])])
     as_html(section.blocks)
     as_markdown([section])
     as_lines(section.blocks)
-    milliseconds(1234.0)  # "1.23 s": three significant digits
+    format_milliseconds(1234.0)  # "1.23 s": three significant digits
 
 A report consists of blocks, such as paragraphs, tables and charts. The same blocks are
 used for all three formats. The renderers escape the values that come from a run.
@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from html import escape
 from typing import TypeAlias
 
-from chandlery.common.commands import table_lines
+from chandlery.common.commands import format_table_lines
 
-WITH_UNIT = re.compile(r"[\d.,]*\d (?:m?s\b|%)")
+NUMBER_WITH_UNIT = re.compile(r"[\d.,]*\d (?:m?s\b|%)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,12 +35,12 @@ class Cell:
 Row: TypeAlias = Sequence[Cell | str]
 
 
-class Group(tuple[str]):
+class GroupHeading(tuple[str]):
     """A table row that serves as a heading for the rows below it."""
 
     __slots__ = ()
 
-    def __new__(cls, title: str) -> "Group":
+    def __new__(cls, title: str) -> "GroupHeading":
         return super().__new__(cls, (title,))
 
 
@@ -52,7 +52,7 @@ class Heading:
 
 
 @dataclass(frozen=True, slots=True)
-class Text:
+class Paragraph:
     """One paragraph. Explanatory text has `tone` set to "soft"."""
 
     text: str
@@ -60,7 +60,7 @@ class Text:
 
 
 @dataclass(frozen=True, slots=True)
-class Bullets:
+class BulletList:
     """A bulleted list, which is omitted if it is empty."""
 
     lines: Sequence[str]
@@ -103,14 +103,16 @@ class Code:
 
 
 @dataclass(frozen=True, slots=True)
-class Folded:
+class CollapsedDetails:
     """A collapsed group of details that appears only in HTML."""
 
     summary: str
     blocks: "Sequence[Block]"
 
 
-Block: TypeAlias = Heading | Text | Bullets | Table | Chart | Code | Folded
+Block: TypeAlias = (
+    Heading | Paragraph | BulletList | Table | Chart | Code | CollapsedDetails
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,29 +126,29 @@ class Section:
 
 def as_html(blocks: Iterable[Block]) -> str:
     """Render blocks as HTML."""
-    return "".join(map(_html, blocks))
+    return "".join(map(_block_as_html, blocks))
 
 
-def _html(block: Block) -> str:
+def _block_as_html(block: Block) -> str:
     match block:
         case Heading(text):
             return f"<h3>{escape(text)}</h3>"
-        case Text(text, tone):
-            return f"<p{_class(tone)}>{escape(text)}</p>" if text else ""
-        case Bullets(lines):
+        case Paragraph(text, tone):
+            return f"<p{_class_attribute(tone)}>{escape(text)}</p>" if text else ""
+        case BulletList(lines):
             items = "".join(f"<li>{escape(line)}</li>" for line in lines)
             return f"<ul>{items}</ul>" if lines else ""
         case Code(text):
             return f"<pre>{escape(text)}</pre>"
-        case Folded(summary, blocks):
+        case CollapsedDetails(summary, blocks):
             inner = as_html(blocks)
             head = f"<details><summary>{escape(summary)}</summary>"
             return f"{head}{inner}</details>" if inner else ""
         case Chart(title, caption, drawing, figures):
-            folded = Folded("Chart data", [figures])
+            folded = CollapsedDetails("Chart data", [figures])
             return (
                 f"<figure><h3>{escape(title)}</h3>{drawing}"
-                f"<figcaption>{escape(caption)}</figcaption>{_html(folded)}</figure>"
+                f"<figcaption>{escape(caption)}</figcaption>{_block_as_html(folded)}</figure>"
             )
         case Table():
             return _html_table(block) if block.rows else ""
@@ -154,26 +156,29 @@ def _html(block: Block) -> str:
 
 def _html_table(table: Table) -> str:
     """Render a table, right-aligning the columns whose first cell is a number."""
-    first = next(row for row in table.rows if not isinstance(row, Group))
+    first = next(row for row in table.rows if not isinstance(row, GroupHeading))
     numeric = [isinstance(c, Cell) and c.sort is not None for c in first]
     if table.is_numeric:
         numeric = [column > 0 for column in range(len(table.header))]
     head = "".join(
-        f'<th scope="col"{_class("number" * is_number)}>{escape(name)}</th>'
+        f'<th scope="col"{_class_attribute("number" * is_number)}>{escape(name)}</th>'
         for name, is_number in zip(table.header, numeric, strict=True)
     )
     body = ""
     for row in table.rows:
-        if isinstance(row, Group):
+        if isinstance(row, GroupHeading):
             cells = f'<th colspan="{len(numeric)}">{escape(row[0])}</th>'
         else:
             cells = "".join(_html_cell(*c) for c in zip(row, numeric, strict=True))
             if table.is_numeric:  # Its cells may wrap, but not before a unit.
-                cells = re.sub(WITH_UNIT, r'<span class="unit">\g<0></span>', cells)
+                cells = re.sub(
+                    NUMBER_WITH_UNIT, r'<span class="unit">\g<0></span>', cells
+                )
         body += f"<tr>{cells}</tr>"
     kind = " ".join(["sortable"] * table.sortable + ["numeric"] * table.is_numeric)
     return (
-        f'<div class="wide"><table{_class(kind)}><thead><tr>{head}</tr></thead>'
+        f'<div class="wide"><table{_class_attribute(kind)}>'
+        f"<thead><tr>{head}</tr></thead>"
         f"<tbody>{body}</tbody></table></div>"
     )
 
@@ -185,10 +190,10 @@ def _html_cell(cell: Cell | str, is_number: bool) -> str:
     # Wrap a trailing confidence interval in <small>, so that a line break cannot split
     # it.
     text = re.sub(r" (\[[\d., ]+\])$", r" <small>\1</small>", escape(cell.text))
-    return f"<td{_class(names)}{sort}>{text}</td>"
+    return f"<td{_class_attribute(names)}{sort}>{text}</td>"
 
 
-def _class(names: str) -> str:
+def _class_attribute(names: str) -> str:
     return f' class="{names}"' if names else ""
 
 
@@ -196,19 +201,21 @@ def as_markdown(sections: Iterable[Section]) -> str:
     """Render sections as Markdown, without collapsed details."""
     parts = []
     for section in sections:
-        told = [text for block in section.blocks if (text := _markdown(block))]
-        if told:
-            parts += [f"## {section.title}"] * bool(section.title) + told
+        paragraphs = [
+            text for block in section.blocks if (text := _block_as_markdown(block))
+        ]
+        if paragraphs:
+            parts += [f"## {section.title}"] * bool(section.title) + paragraphs
     return "\n\n".join(parts) + "\n"
 
 
-def _markdown(block: Block) -> str:
+def _block_as_markdown(block: Block) -> str:
     match block:
         case Heading(text):
             return f"### {text}"
-        case Text(text):
+        case Paragraph(text):
             return text
-        case Bullets(lines):
+        case BulletList(lines):
             return "\n".join(f"- {line}" for line in lines)
         case Chart(title, caption, file=file) if file:
             return f"![{title}]({file})\n\n{caption}"
@@ -217,9 +224,10 @@ def _markdown(block: Block) -> str:
             cells = [header, ["---", *["--:" if block.is_numeric else "---"] * others]]
             cells += [
                 [f"**{row[0]}**", *[""] * others]
-                if isinstance(row, Group)
+                if isinstance(row, GroupHeading)
                 else [
-                    " ".join(text.replace("|", r"\|").split()) for text in _texts(row)
+                    " ".join(text.replace("|", r"\|").split())
+                    for text in _cell_texts(row)
                 ]
                 for row in rows
             ]
@@ -232,29 +240,32 @@ def as_lines(blocks: Iterable[Block]) -> list[str]:
     lines: list[str] = []
     for block in blocks:
         match block:
-            case Heading(text) | Text(text) if text:
+            case Heading(text) | Paragraph(text) if text:
                 lines.append(text)
-            case Bullets(items):
+            case BulletList(items):
                 lines += items
             case Table(rows=rows, is_numeric=True) if rows:
-                lines += _numeric_lines(block)
+                lines += _numeric_table_lines(block)
             case Table(header, rows) if rows:
-                lines += table_lines([header, *map(_texts, rows)])
+                lines += format_table_lines([header, *map(_cell_texts, rows)])
     return lines
 
 
-def _numeric_lines(table: Table) -> list[str]:
+def _numeric_table_lines(table: Table) -> list[str]:
     rows = [table.header, *table.rows]
-    cells = [_texts(row) for row in rows if not isinstance(row, Group)]
+    cells = [_cell_texts(row) for row in rows if not isinstance(row, GroupHeading)]
     first, *widths = (max(map(len, column)) for column in zip(*cells, strict=True))
 
     def line(label: str, *figures: str) -> str:
         return "  ".join(["", label.ljust(first), *map(str.rjust, figures, widths)])
 
-    return [row[0] if isinstance(row, Group) else line(*_texts(row)) for row in rows]
+    return [
+        row[0] if isinstance(row, GroupHeading) else line(*_cell_texts(row))
+        for row in rows
+    ]
 
 
-def _texts(row: Row) -> list[str]:
+def _cell_texts(row: Row) -> list[str]:
     return [cell.text if isinstance(cell, Cell) else cell for cell in row]
 
 
@@ -270,7 +281,7 @@ FIGURE_NAMES = {
 }
 
 
-def number(value: float | None, digits: int = 3) -> str:
+def format_number(value: float | None, digits: int = 3) -> str:
     """Format a number with `digits` significant digits, or None as "n/a"."""
     if value is None:
         return NOT_AVAILABLE
@@ -284,22 +295,26 @@ def number(value: float | None, digits: int = 3) -> str:
 
 def number_cell(value: float | None) -> Cell:
     """Return a table cell that shows a number and sorts by its value."""
-    return Cell(number(value), -1.0 if value is None else float(value))
+    return Cell(format_number(value), -1.0 if value is None else float(value))
 
 
-def milliseconds(value: float | None) -> str:
+def format_milliseconds(value: float | None) -> str:
     """Format milliseconds, switching to seconds from one second up."""
     if value is None:
         return NOT_AVAILABLE
-    return f"{number(value / 1000)} s" if value >= 1000 else f"{number(value)} ms"
+    return (
+        f"{format_number(value / 1000)} s"
+        if value >= 1000
+        else f"{format_number(value)} ms"
+    )
 
 
-def seconds(value: float | None) -> str:
+def format_seconds(value: float | None) -> str:
     """Format a time in seconds."""
-    return NOT_AVAILABLE if value is None else f"{number(value)} s"
+    return NOT_AVAILABLE if value is None else f"{format_number(value)} s"
 
 
-def percent(share: float | None) -> str:
+def format_percent(share: float | None) -> str:
     """Format a fraction as a percentage, never rounding up to 100."""
     if share is None:
         return NOT_AVAILABLE
@@ -312,12 +327,12 @@ def quantile_name(quantile: float) -> str:
     return "p" + f"{quantile * 100:.3f}".rstrip("0").rstrip(".")
 
 
-def plural(count: int, noun: str) -> str:
+def format_count(count: int, noun: str) -> str:
     """Format a count with its noun, as in "1 order" or "1,000 orders"."""
     return f"{count:,} {noun}" + ("" if count == 1 else "s")
 
 
-def listed(words: list[str]) -> str:
+def join_with_and(words: list[str]) -> str:
     """Join words in the form "a, b and c"."""
     if len(words) < 2:
         return "".join(words)

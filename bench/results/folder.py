@@ -51,40 +51,47 @@ from typing import Any, TypeVar, Union, get_args, get_origin
 
 import orjson
 
-from chandlery.bench.errors import BenchError, Exit, StorageError, reading
+from chandlery.bench.errors import (
+    BenchError,
+    ExitCode,
+    StorageError,
+    converting_read_errors,
+)
 from chandlery.common import documents
-from chandlery.common.showing import shown_error
+from chandlery.common.showing import format_redacted_error
 
-MANIFEST = "manifest.json"
+MANIFEST_FILE = "manifest.json"
 # The files of one trial:
-HISTORY = "history.jsonl"
-LAG = "lag.jsonl"
-COMPONENTS = "components.jsonl"
-EVENTS = "events.jsonl"
-OBSERVATIONS = "observations.jsonl"
+HISTORY_FILE = "history.jsonl"
+LAG_FILE = "lag.jsonl"
+COMPONENTS_FILE = "components.jsonl"
+EVENTS_FILE = "events.jsonl"
+OBSERVATIONS_FILE = "observations.jsonl"
 # The operations in progress, for the live web page. It exists only during the load.
-NOW = "now.json"
+LIVE_STATE_FILE = "now.json"
 # The log of faults that a user injected manually from the live web page.
-BY_HAND = "by-hand.jsonl"
-PLACES = "places.json"  # the components at each site, if there are sites
-RELAY, PACKETS = (
+MANUAL_ACTIONS_FILE = "by-hand.jsonl"
+SITES_FILE = "places.json"  # the components at each site, if there are sites
+RELAY_LINKS, PACKET_LINKS = (
     "relay",
     "packets",
 )  # Names of the two ways to emulate network delay: per byte stream or per packet.
-AUDIT = "audit.json"
+AUDIT_FILE = "audit.json"
 # Trial metadata written before the load. An interrupted trial has this file, but no
 # trial.json.
-STARTED = "started.json"
-WHOLE = "trial.json"  # written last, so its presence marks a complete trial
+STARTED_FILE = "started.json"
+TRIAL_FILE = "trial.json"  # written last, so its presence marks a complete trial
 # The manifest's description of load generators that ran on a dask cluster.
-ELSEWHERE = "workers of a scheduler"
-IN_CLUSTER = "hosts of the cluster"  # The same, if the targets ran on the cluster too.
-HOST_SILENCE_S = "host_silence_s"
-IDLE_CORES = "idle_cores"
+REMOTE_WORKERS_LABEL = "workers of a scheduler"
+CLUSTER_WORKERS_LABEL = (
+    "hosts of the cluster"  # The same, if the targets ran on the cluster too.
+)
+HOST_SILENCE_KEY = "host_silence_s"
+IDLE_CORES_KEY = "idle_cores"
 # The key under which a trial stores the CPU time of one catalogue read.
-SHELF_CPU_MS = "shelf_cpu_ms"
-TRIAL = "trial"
-PROBE = "knee"
+READ_CPU_MS_KEY = "shelf_cpu_ms"
+TRIAL_PREFIX = "trial"
+PROBE_PREFIX = "knee"
 # Size limit for reading a JSON file. It is large because audit.json holds every order.
 FILE_BYTES_MAX = 1024**3
 # The events that record the failure of a scenario's `inject` or `heal` command.
@@ -102,56 +109,57 @@ class RunFolder:
     @classmethod
     def create(cls, root: Path, name: str) -> "RunFolder":
         """Create a run folder in `root`, and point `latest` to it."""
-        path = root / f"{_stamp()}-{name}-{secrets.token_hex(2)}"
+        path = root / f"{_timestamp()}-{name}-{secrets.token_hex(2)}"
         try:
             path.mkdir(parents=True)
             (path / "targets").mkdir()
         except OSError as error:
             raise BenchError(
                 f"{path}: {error.strerror}; name another folder with --out",
-                Exit.STORAGE,
+                ExitCode.STORAGE,
             ) from None
-        _point_latest(root, path.name)
+        _update_latest_link(root, path.name)
         return cls(path)
 
     @classmethod
     def open(cls, path: Path) -> "RunFolder":
         """Open an existing run, or raise BenchError if the path is not a run."""
-        if not (path / MANIFEST).is_file():
+        if not (path / MANIFEST_FILE).is_file():
             raise BenchError(
-                f"{path} is not a run: it has no {MANIFEST}; name a folder below runs/"
+                f"{path} is not a run: it has no {MANIFEST_FILE}; name a folder below "
+                "runs/"
             )
         return cls(path)
 
     def target(self, name: str) -> Path:
         """Return a target's folder, creating it if necessary."""
-        return _made(self.path / "targets" / name)
+        return _ensure_folder(self.path / "targets" / name)
 
-    def trial(self, target: str, number: int) -> Path:
+    def trial_folder(self, target: str, number: int) -> Path:
         """Return a trial's folder, creating it if necessary."""
-        return self._numbered(target, TRIAL, number)
+        return self._numbered_folder(target, TRIAL_PREFIX, number)
 
     def probe(self, target: str, number: int) -> Path:
         """Return the folder of one load sweep measurement, creating it if necessary."""
-        return self._numbered(target, PROBE, number)
+        return self._numbered_folder(target, PROBE_PREFIX, number)
 
-    def finished(self, target: str, kind: str) -> list[tuple[int, Path]]:
+    def finished_folders(self, target: str, kind: str) -> list[tuple[int, Path]]:
         """Return the numbers and folders of a target's completed measurements. `kind`
-        is TRIAL for trials, or PROBE for load sweep measurements.
+        is TRIAL_PREFIX for trials, or PROBE_PREFIX for load sweep measurements.
         """
-        found = self.numbered(target, kind)
-        return [(n, path) for n, path in found if (path / WHOLE).is_file()]
+        folders = self.numbered_folders(target, kind)
+        return [(n, path) for n, path in folders if (path / TRIAL_FILE).is_file()]
 
-    def torn(self, target: str) -> list[tuple[int, Path]]:
+    def interrupted_trials(self, target: str) -> list[tuple[int, Path]]:
         """Return the trials that were interrupted under load and have partial data."""
-        found = self.numbered(target, TRIAL)
+        folders = self.numbered_folders(target, TRIAL_PREFIX)
         return [
             (n, path)
-            for n, path in found
-            if (path / STARTED).is_file() and not (path / WHOLE).is_file()
+            for n, path in folders
+            if (path / STARTED_FILE).is_file() and not (path / TRIAL_FILE).is_file()
         ]
 
-    def numbered(self, target: str, kind: str) -> list[tuple[int, Path]]:
+    def numbered_folders(self, target: str, kind: str) -> list[tuple[int, Path]]:
         """Return the numbers and paths of a target's folders named `kind`-N, sorted by
         N. Folders with any other suffix are ignored.
         """
@@ -159,11 +167,11 @@ class RunFolder:
         numbers = [(path.name.removeprefix(f"{kind}-"), path) for path in folders]
         return sorted((int(n), p) for n, p in numbers if n.isascii() and n.isdecimal())
 
-    def _numbered(self, target: str, kind: str, number: int) -> Path:
-        return _made(self.target(target) / f"{kind}-{number}")
+    def _numbered_folder(self, target: str, kind: str, number: int) -> Path:
+        return _ensure_folder(self.target(target) / f"{kind}-{number}")
 
 
-def _made(folder: Path) -> Path:
+def _ensure_folder(folder: Path) -> Path:
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -171,12 +179,12 @@ def _made(folder: Path) -> Path:
     return folder
 
 
-def _stamp() -> str:
+def _timestamp() -> str:
     """Return the current local time, formatted for a folder name."""
     return time.strftime("%Y%m%d-%H%M%S")
 
 
-def folder_for(kind: str, run: Path | None, root: Path) -> Path:
+def command_results_folder(kind: str, run: Path | None, root: Path) -> Path:
     """Return the folder for the results of a command such as `cost` or `spof`.
 
     This is `run` if given, and otherwise a new folder in `root`. The `latest` symlink
@@ -184,12 +192,13 @@ def folder_for(kind: str, run: Path | None, root: Path) -> Path:
     """
     if run is not None:
         return RunFolder.open(run).path
-    path = root / f"{_stamp()}-{kind}-{secrets.token_hex(2)}"
+    path = root / f"{_timestamp()}-{kind}-{secrets.token_hex(2)}"
     try:
         path.mkdir(parents=True)
     except OSError as error:
         raise BenchError(
-            f"{path}: {error.strerror}; name another folder with --out", Exit.STORAGE
+            f"{path}: {error.strerror}; name another folder with --out",
+            ExitCode.STORAGE,
         ) from None
     return path
 
@@ -216,13 +225,14 @@ def read_json(path: Path) -> Any:
         size = path.stat().st_size
     except OSError as error:
         raise BenchError(
-            f"{path}: {error.strerror}; the run's folder is incomplete", Exit.STORAGE
+            f"{path}: {error.strerror}; the run's folder is incomplete",
+            ExitCode.STORAGE,
         ) from None
-    with reading(Exit.STORAGE):
+    with converting_read_errors(ExitCode.STORAGE):
         return documents.read_json(path, min(size, FILE_BYTES_MAX))
 
 
-def _point_latest(root: Path, name: str) -> None:
+def _update_latest_link(root: Path, name: str) -> None:
     partial = root / f".latest-{name}"
     partial.symlink_to(name)
     os.replace(partial, root / "latest")
@@ -231,13 +241,13 @@ def _point_latest(root: Path, name: str) -> None:
 get_type_hints = cache(typing.get_type_hints)
 
 
-def plain(value: object) -> Any:
+def to_json_data(value: object) -> Any:
     """Convert a value to JSON types. Objects such as histograms become null."""
     option = orjson.OPT_NON_STR_KEYS
     return orjson.loads(orjson.dumps(value, default=lambda _: None, option=option))
 
 
-def restored(kind: Any, data: Any) -> Any:
+def from_json_data(kind: Any, data: Any) -> Any:
     """Rebuild a value of type `kind` from JSON data.
 
     Missing dataclass fields take their defaults. Some objects, such as histograms, are
@@ -248,23 +258,27 @@ def restored(kind: Any, data: Any) -> Any:
     inner = get_args(kind)
     origin = get_origin(kind)
     if origin in (Union, UnionType):
-        (some,) = [one for one in inner if one is not NoneType]
-        return None if data is None else restored(some, data)
+        (inner_type,) = [one for one in inner if one is not NoneType]
+        return None if data is None else from_json_data(inner_type, data)
     if origin is dict:
         return {
-            restored(inner[0], key): restored(inner[1], value)
+            from_json_data(inner[0], key): from_json_data(inner[1], value)
             for key, value in data.items()
         }
     if origin is list:
-        return [restored(inner[0], item) for item in data]
+        return [from_json_data(inner[0], item) for item in data]
     if origin is tuple:
         if inner[-1] is Ellipsis:
             inner = (inner[0],) * len(data)
-        return tuple(restored(k, item) for k, item in zip(inner, data, strict=True))
+        return tuple(
+            from_json_data(k, item) for k, item in zip(inner, data, strict=True)
+        )
     if isinstance(kind, type) and is_dataclass(kind):
         hints = get_type_hints(kind)
-        known = [name for name in hints if name in data]
-        return kind(**{name: restored(hints[name], data[name]) for name in known})
+        present = [name for name in hints if name in data]
+        return kind(
+            **{name: from_json_data(hints[name], data[name]) for name in present}
+        )
     if kind in (int, float) or (isinstance(kind, type) and issubclass(kind, Enum)):
         return kind(data)
     is_class = isinstance(kind, type) and kind is not Any
@@ -286,7 +300,9 @@ def as_typed(data: Any, kind: type[T], problem: str) -> T:
     message that begins with `problem`.
     """
     try:
-        value: T = restored(kind, data)
+        value: T = from_json_data(kind, data)
     except (AttributeError, KeyError, TypeError, ValueError) as error:
-        raise BenchError(f"{problem}: {shown_error(error)}", Exit.STORAGE) from None
+        raise BenchError(
+            f"{problem}: {format_redacted_error(error)}", ExitCode.STORAGE
+        ) from None
     return value

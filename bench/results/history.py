@@ -1,11 +1,11 @@
 """Reads a trial's samples back, and keeps long histories compactly in memory.
 
     raw = read_trial(folder)  # raw.records: a Sequence[Record]
-    served = chosen(raw.records, lambda record: record.outcome == "ok")
+    served = filter_records(raw.records, lambda record: record.outcome == "ok")
 
 A day at 100 sessions/s has 22 million operations, which take a kilobyte each as
-objects. Histories longer than KEPT_MAX are therefore stored in columns, at 112 bytes
-per record, and a selection from them holds only row indexes.
+objects. Histories longer than RECORD_OBJECTS_MAX are therefore stored in columns, at
+112 bytes per record, and a selection from them holds only row indexes.
 """
 
 from array import array
@@ -16,15 +16,15 @@ from pathlib import Path
 from typing import Any, overload
 
 from chandlery.bench.results.folder import (
-    AUDIT,
-    BY_HAND,
-    COMPONENTS,
-    EVENTS,
-    HISTORY,
-    LAG,
-    OBSERVATIONS,
-    STARTED,
-    WHOLE,
+    AUDIT_FILE,
+    COMPONENTS_FILE,
+    EVENTS_FILE,
+    HISTORY_FILE,
+    LAG_FILE,
+    MANUAL_ACTIONS_FILE,
+    OBSERVATIONS_FILE,
+    STARTED_FILE,
+    TRIAL_FILE,
     read_json,
     read_typed,
 )
@@ -38,29 +38,36 @@ from chandlery.bench.results.samples import (
     read_lines,
 )
 
-KEPT_MAX = 200_000
-NONE = -1  # stands for None in a column of times or order numbers
+RECORD_OBJECTS_MAX = 200_000
+NONE_CODE = -1  # stands for None in a column of times or order numbers
 # Placeholder in the integer column of order ids. The real id is not an integer, and is
 # stored separately.
-ODD = -2
+OVERFLOW_CODE = -2
 REFERENCE_BYTES = 32
-NUMBERS = ("session", "customer", "intended_ns", "sent_ns", "accepted_ns", "final_ns")
-REPEATED = ("step", "operation", "visit", "outcome", "quantity", "amount")
+INTEGER_FIELDS = (
+    "session",
+    "customer",
+    "intended_ns",
+    "sent_ns",
+    "accepted_ns",
+    "final_ns",
+)
+INTERNED_FIELDS = ("step", "operation", "visit", "outcome", "quantity", "amount")
 
 
 def read_history(path: Path) -> Sequence[Record]:
-    """Read the operation records of a history.jsonl file. More than KEPT_MAX records
-    are stored in columns, to save memory.
+    """Read the operation records of a history.jsonl file. More than RECORD_OBJECTS_MAX
+    records are stored in columns, to save memory.
     """
     records, first = iterate_records(path), list[Record]()
     for record in records:
         first.append(record)
-        if len(first) > KEPT_MAX:
+        if len(first) > RECORD_OBJECTS_MAX:
             return History.of(chain(first, records))
     return first
 
 
-def chosen(
+def filter_records(
     records: Sequence[Record], keep: Callable[[Record], bool]
 ) -> Sequence[Record]:
     """Return the records for which `keep` is true. If `records` is a `History`, the
@@ -71,7 +78,7 @@ def chosen(
     return [record for record in records if keep(record)]
 
 
-class _Codes:
+class _InternTable:
     """Maps each distinct value to a small integer, so that the value is stored once."""
 
     def __init__(self) -> None:
@@ -86,19 +93,19 @@ class _Codes:
         return code
 
 
-class _Columns:
+class _RecordColumns:
     """Records stored as one array per field. Values that do not fit their array are
     kept in dictionaries, by row.
     """
 
     def __init__(self) -> None:
-        self.numbers = {name: array("q") for name in NUMBERS}
+        self.numbers = {name: array("q") for name in INTEGER_FIELDS}
         self.orders = array("q")
         self.references = bytearray()
-        self.codes = {name: array("I") for name in REPEATED}
-        self.tables = {name: _Codes() for name in REPEATED}
-        self.odd_orders: dict[int, str] = {}
-        self.odd_references: dict[int, str] = {}
+        self.codes = {name: array("I") for name in INTERNED_FIELDS}
+        self.tables = {name: _InternTable() for name in INTERNED_FIELDS}
+        self.irregular_orders: dict[int, str] = {}
+        self.irregular_references: dict[int, str] = {}
         self.attempts: dict[int, tuple[Attempt, ...]] = {}
         """The attempts of operations that had retries or errors, by row."""
 
@@ -107,18 +114,21 @@ class _Columns:
 
     def append(self, record: Record) -> None:
         """Append a record as a new row."""
-        place = len(self)
-        order, reference = _number(record.order), _packed(record.reference)
-        if order == ODD:
-            self.odd_orders[place] = str(record.order)
+        row_index = len(self)
+        order, reference = (
+            _encode_order_id(record.order),
+            _pack_reference(record.reference),
+        )
+        if order == OVERFLOW_CODE:
+            self.irregular_orders[row_index] = str(record.order)
         if reference is None:
-            self.odd_references[place] = record.reference
+            self.irregular_references[row_index] = record.reference
         at_once = Attempt(record.sent_ns, record.final_ns, record.outcome, None)
         if record.attempts != (at_once,):
-            self.attempts[place] = record.attempts
+            self.attempts[row_index] = record.attempts
         for name, column in self.numbers.items():
             number = getattr(record, name)
-            column.append(NONE if number is None else number)
+            column.append(NONE_CODE if number is None else number)
         for name, column in self.codes.items():
             column.append(self.tables[name](getattr(record, name)))
         self.orders.append(order)
@@ -127,23 +137,23 @@ class _Columns:
     def order(self, place: int) -> str | None:
         """Return the original order id of a row."""
         order = self.orders[place]
-        if order == ODD:
-            return self.odd_orders[place]
-        return None if order == NONE else str(order)
+        if order == OVERFLOW_CODE:
+            return self.irregular_orders[place]
+        return None if order == NONE_CODE else str(order)
 
     def reference(self, place: int) -> str:
         """Return the order reference (idempotency key) of the row at index `place`."""
-        if place in self.odd_references:
-            return self.odd_references[place]
+        if place in self.irregular_references:
+            return self.irregular_references[place]
         start = place * REFERENCE_BYTES
         return self.references[start : start + REFERENCE_BYTES].hex()
 
 
-def _number_of(name: str) -> property:
+def _integer_property(name: str) -> property:
     return property(lambda row: row.columns.numbers[name][row.place])
 
 
-def _repeated(name: str) -> property:
+def _interned_property(name: str) -> property:
     def value(row: Any) -> Any:
         columns = row.columns
         return columns.tables[name].values[columns.codes[name][row.place]]
@@ -153,31 +163,31 @@ def _repeated(name: str) -> property:
 
 def _accepted_ns(row: Any) -> int | None:
     accepted_ns: int = row.columns.numbers["accepted_ns"][row.place]
-    return None if accepted_ns == NONE else accepted_ns
+    return None if accepted_ns == NONE_CODE else accepted_ns
 
 
 def _attempts(row: Any) -> tuple[Attempt, ...]:
-    found: tuple[Attempt, ...] | None = row.columns.attempts.get(row.place)
-    if found is not None:
-        return found
+    attempts: tuple[Attempt, ...] | None = row.columns.attempts.get(row.place)
+    if attempts is not None:
+        return attempts
     return (Attempt(row.sent_ns, row.final_ns, row.outcome, None),)
 
 
-def _begin(row: Any, columns: _Columns, place: int) -> None:
+def _init_row(row: Any, columns: _RecordColumns, row_index: int) -> None:
     object.__setattr__(row, "columns", columns)
-    object.__setattr__(row, "place", place)
+    object.__setattr__(row, "place", row_index)
 
 
 # A `Record` subclass that reads its fields from one row of the columns. Fields are
 # decoded on access, because most are never read.
-_Row: Callable[[_Columns, int], Record] = type(
+_Row: Callable[[_RecordColumns, int], Record] = type(
     "_Row",
     (Record,),
     {
         "__slots__": ("columns", "place"),
-        "__init__": _begin,
-        **{name: _number_of(name) for name in NUMBERS},
-        **{name: _repeated(name) for name in REPEATED},
+        "__init__": _init_row,
+        **{name: _integer_property(name) for name in INTEGER_FIELDS},
+        **{name: _interned_property(name) for name in INTERNED_FIELDS},
         "accepted_ns": property(_accepted_ns),
         "attempts": property(_attempts),
         "order": property(lambda row: row.columns.order(row.place)),
@@ -189,14 +199,14 @@ _Row: Callable[[_Columns, int], Record] = type(
 class History(Sequence[Record]):
     """A sequence of operation records, stored in columns to save memory."""
 
-    def __init__(self, columns: _Columns, places: Sequence[int]) -> None:
+    def __init__(self, columns: _RecordColumns, places: Sequence[int]) -> None:
         self._columns = columns
-        self._places = places
+        self._row_indices = places
 
     @classmethod
     def of(cls, records: Iterator[Record]) -> "History":
         """Store the records in columns, in their given order."""
-        columns = _Columns()
+        columns = _RecordColumns()
         for record in records:
             columns.append(record)
         return cls(columns, range(len(columns)))
@@ -204,15 +214,15 @@ class History(Sequence[Record]):
     def where(self, keep: Callable[[Record], bool]) -> "History":
         """Return a view of the records that satisfy `keep`."""
         columns = self._columns
-        found = (place for place in self._places if keep(_Row(columns, place)))
-        return History(columns, array("I", found))
+        matching = (place for place in self._row_indices if keep(_Row(columns, place)))
+        return History(columns, array("I", matching))
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._row_indices)
 
     def __iter__(self) -> Iterator[Record]:
         columns = self._columns
-        return (_Row(columns, place) for place in self._places)
+        return (_Row(columns, place) for place in self._row_indices)
 
     @overload
     def __getitem__(self, at: int) -> Record: ...
@@ -222,18 +232,18 @@ class History(Sequence[Record]):
 
     def __getitem__(self, at: int | slice) -> "Record | History":
         if isinstance(at, slice):
-            return History(self._columns, self._places[at])
-        return _Row(self._columns, self._places[at])
+            return History(self._columns, self._row_indices[at])
+        return _Row(self._columns, self._row_indices[at])
 
 
-def _number(order: str | None) -> int:
+def _encode_order_id(order: str | None) -> int:
     if order is None:
-        return NONE
+        return NONE_CODE
     is_plain = order.isascii() and order.isdecimal() and len(order) < 19
-    return int(order) if is_plain and str(int(order)) == order else ODD
+    return int(order) if is_plain and str(int(order)) == order else OVERFLOW_CODE
 
 
-def _packed(reference: str) -> bytes | None:
+def _pack_reference(reference: str) -> bytes | None:
     """Convert an order reference from hex to 32 bytes. Return None if converting back
     would not give exactly the same string.
     """
@@ -264,30 +274,30 @@ class RawTrial:
         """`facts`, typed and with the defaults of earlier releases."""
         return TrialRecord.of(self.facts)
 
-    def reasons(self, event: str) -> list[str]:
+    def event_reasons(self, event: str) -> list[str]:
         """Return the reason of each event with this name."""
         return [line["reason"] for line in self.events if line["event"] == event]
 
 
 def read_trial(folder: Path) -> RawTrial:
     """Read one trial's samples. Raises BenchError if a file is missing or invalid."""
-    records, lag = read_history(folder / HISTORY), read_lines(folder / LAG)
-    is_torn = not (folder / WHOLE).exists() and (folder / STARTED).exists()
+    records, lag = read_history(folder / HISTORY_FILE), read_lines(folder / LAG_FILE)
+    is_torn = not (folder / TRIAL_FILE).exists() and (folder / STARTED_FILE).exists()
     return RawTrial(
         records=records,
         lag=lag,
-        components=read_lines(folder / COMPONENTS),
-        events=read_lines(folder / EVENTS),
-        observations=read_lines(folder / OBSERVATIONS),
-        audit=read_audit(folder / AUDIT),
-        facts=_torn_facts(folder, records, lag)
+        components=read_lines(folder / COMPONENTS_FILE),
+        events=read_lines(folder / EVENTS_FILE),
+        observations=read_lines(folder / OBSERVATIONS_FILE),
+        audit=read_audit(folder / AUDIT_FILE),
+        facts=_interrupted_trial_facts(folder, records, lag)
         if is_torn
-        else read_json(folder / WHOLE),
-        by_hand=len(read_lines(folder / BY_HAND)),
+        else read_json(folder / TRIAL_FILE),
+        by_hand=len(read_lines(folder / MANUAL_ACTIONS_FILE)),
     )
 
 
-def _torn_facts(
+def _interrupted_trial_facts(
     folder: Path, records: Sequence[Record], lag: list[dict[str, Any]]
 ) -> dict[str, Any]:
     """Reconstruct the metadata of an interrupted trial, which has no trial.json.
@@ -300,11 +310,11 @@ def _torn_facts(
         "cpu_s": sum(line["generator_cpu_ms"] for line in lag) / 1000,
         "wall_s": end_s,
     }
-    why = "the run was interrupted before they were"
+    reason = "the run was interrupted before they were"
     return {
-        **read_json(folder / STARTED),
+        **read_json(folder / STARTED_FILE),
         "load": load,
-        "audit_error": why,
+        "audit_error": reason,
         "interrupted_s": end_s,
     }
 

@@ -13,7 +13,7 @@ import psutil
 
 # Machine information for the run's manifest. It covers only what affects the results,
 # and includes no host or user names.
-PACKAGES = (
+RECORDED_PACKAGES = (
     "chandlery",
     "aiohttp",
     "asyncpg",
@@ -38,7 +38,7 @@ def machine_facts(folder: Path) -> dict[str, Any]:
         "python": platform.python_version(),
         "disk_free_bytes": shutil.disk_usage(folder).free,
         "load_average_1min": os.getloadavg()[0],
-        "fsync_ms": fsync_probe(folder),
+        "fsync_ms": measure_fsync_latency(folder),
     }
 
 
@@ -51,25 +51,25 @@ def usable_cores() -> set[int]:
 
 def package_versions() -> dict[str, str]:
     """Return the versions of the installed packages that affect the results."""
-    found = {}
-    for name in PACKAGES:
+    versions = {}
+    for name in RECORDED_PACKAGES:
         try:
-            found[name] = version(name)
+            versions[name] = version(name)
         except PackageNotFoundError:
             continue
-    return found
+    return versions
 
 
-def fsync_probe(folder: Path) -> dict[str, float]:
+def measure_fsync_latency(folder: Path) -> dict[str, float]:
     """Measure the median and maximum milliseconds to write and fsync 4 KiB."""
     times_ms = []
     with tempfile.NamedTemporaryFile(dir=folder) as probe:
         for _ in range(FSYNC_PROBES):
-            began = time.perf_counter()
+            start_s = time.perf_counter()
             probe.write(b"\0" * 4096)
             probe.flush()
             os.fsync(probe.fileno())
-            times_ms.append((time.perf_counter() - began) * 1000)
+            times_ms.append((time.perf_counter() - start_s) * 1000)
     times_ms.sort()
     return {"median": times_ms[len(times_ms) // 2], "worst": times_ms[-1]}
 

@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Self
 
-from chandlery.bench.results.allowance import Allowance
-from chandlery.bench.results.folder import ELSEWHERE, as_typed
+from chandlery.bench.results.allowance import CpuAllowance
+from chandlery.bench.results.folder import REMOTE_WORKERS_LABEL, as_typed
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +80,7 @@ class Manifest:
     packages: dict[str, str] = field(default_factory=dict)
     target_texts: tuple[str, ...] = ()
     """The targets as they were requested, without secrets."""
-    allowance: Allowance = field(default_factory=Allowance)
+    allowance: CpuAllowance = field(default_factory=CpuAllowance)
     calibration: Calibration | None = None
     generators: GeneratorPool | None = None
     cluster: dict[str, Any] | None = None
@@ -94,7 +94,7 @@ class Manifest:
         """Return the record of decoded JSON, or raise BenchError."""
         return as_typed(data, cls, f"{where} is not a run's manifest")
 
-    def text_of(self, target: str) -> str:
+    def requested_text(self, target: str) -> str:
         """Return a target as it was requested, or its name if that was not stored."""
         texts = dict(zip(self.targets, self.target_texts, strict=False))
         return texts.get(target, target)
@@ -102,13 +102,13 @@ class Manifest:
     @property
     def external_targets(self) -> list[str]:
         """The targets that the benchmark measured, but did not start or stop."""
-        return [name for name in self.targets if "=" in self.text_of(name)]
+        return [name for name in self.targets if "=" in self.requested_text(name)]
 
     @property
     def remote_generators(self) -> GeneratorPool | None:
         """The load generators, if they ran on other machines than the targets."""
         pool = self.generators
-        return pool if pool is not None and pool.where == ELSEWHERE else None
+        return pool if pool is not None and pool.where == REMOTE_WORKERS_LABEL else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,16 +134,16 @@ class DetectionTimeout:
     text: str
 
 
-DURATION = re.compile(r"(.+?) (?:(\d+) x )?(\d+(?:\.\d+)?) s")
+TIMEOUT_PATTERN = re.compile(r"(.+?) (?:(\d+) x )?(\d+(?:\.\d+)?) s")
 
 
 def parse_timeouts(text: str) -> tuple[DetectionTimeout, ...]:
     """Parse the failure detection timeouts that a target's descriptor lists."""
     timeouts = []
     for part in filter(None, text.split(", ")):
-        if found := DURATION.fullmatch(part):
-            seconds = int(found[2] or 1) * float(found[3])
-            timeouts.append(DetectionTimeout(found[1], seconds, part))
+        if match := TIMEOUT_PATTERN.fullmatch(part):
+            seconds = int(match[2] or 1) * float(match[3])
+            timeouts.append(DetectionTimeout(match[1], seconds, part))
         else:
             timeouts.append(DetectionTimeout(part, None, part))
     return tuple(timeouts)
@@ -210,7 +210,7 @@ class TrialRecord:
         """The totals of each load generator."""
         return [one.load for one in self.generators or ()] or [self.load]
 
-    def timeouts_or(self, described: str) -> tuple[DetectionTimeout, ...]:
+    def detection_timeouts(self, described: str) -> tuple[DetectionTimeout, ...]:
         """Return the trial's detection timeouts. `described` is the descriptor's text,
         which is all that the earliest releases stored.
         """

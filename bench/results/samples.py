@@ -10,7 +10,7 @@ from typing import IO, Any, cast
 
 import orjson
 
-from chandlery.bench.errors import BenchError, Exit, StorageError
+from chandlery.bench.errors import BenchError, ExitCode, StorageError
 
 NS_PER_S = 1_000_000_000
 NS_PER_MS = 1_000_000
@@ -73,20 +73,20 @@ class Record:
         return self.sent_ns - self.intended_ns
 
     @property
-    def is_cut_short(self) -> bool:
+    def is_interrupted(self) -> bool:
         """Whether stopping the run interrupted this operation."""
         return bool(self.attempts) and self.attempts[-1].error == INTERRUPTED
 
 
 FIELDS = tuple(field.name for field in fields(Record))
-_values_of = attrgetter(*FIELDS)
+_get_field_values = attrgetter(*FIELDS)
 
 
 def encode_record(record: Record) -> bytes:
     """Encode a record as a JSON line. Amounts are strings, because JSON readers lose
     digits beyond 2**53.
     """
-    data = dict(zip(FIELDS, _values_of(record), strict=True))
+    data = dict(zip(FIELDS, _get_field_values(record), strict=True))
     # Build the dictionaries by hand, because orjson is slow with slotted dataclasses.
     data["attempts"] = [
         {
@@ -113,7 +113,7 @@ def decode_record(line: bytes, where: str) -> Record:
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise BenchError(
             f"{where} is not a sample ({error}); restore the run's folder from a copy",
-            Exit.STORAGE,
+            ExitCode.STORAGE,
         ) from None
 
 
@@ -161,8 +161,8 @@ class LineWriter:
     def _compress(self) -> None:
         packed = self._path.with_name(self._path.name + ".gz")
         try:
-            with self._path.open("rb") as plain, gzip.open(packed, "wb", 6) as out:
-                while block := plain.read(1 << 20):
+            with self._path.open("rb") as source, gzip.open(packed, "wb", 6) as out:
+                while block := source.read(1 << 20):
                     out.write(block)
         except OSError:
             # Compression failed; keep the uncompressed file, which is complete.
@@ -173,16 +173,16 @@ class LineWriter:
 
 def iterate_records(path: Path) -> Iterator[Record]:
     """Yield the complete records of a history file, which may be compressed."""
-    for number, line in enumerate(_lines(path), 1):
+    for number, line in enumerate(_complete_lines(path), 1):
         yield decode_record(line, f"{path.name}, line {number}")
 
 
 def read_lines(path: Path) -> list[dict[str, Any]]:
     """Return the complete JSON lines of a file, or none if it does not exist."""
-    return [orjson.loads(line) for line in _lines(path)]
+    return [orjson.loads(line) for line in _complete_lines(path)]
 
 
-def _lines(path: Path) -> Iterator[bytes]:
+def _complete_lines(path: Path) -> Iterator[bytes]:
     packed = path.with_name(path.name + ".gz")
     if not path.exists() and not packed.exists():
         return
@@ -207,7 +207,7 @@ class Outcome(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class OrderFact:
+class StoredOrder:
     """One order as the target reports it after the run.
 
     `customer` is -1 if the buyer is not one of the run's customers. `amount` is in the
@@ -223,7 +223,7 @@ class OrderFact:
 
 
 @dataclass(frozen=True, slots=True)
-class Witness:
+class ReplicaState:
     """The state that one node or database replica reports, for comparison with the
     others: its order count, its position in the log or chain, and a digest.
     """
@@ -242,18 +242,20 @@ class Audit:
     is the number of items sold, by the target's own stock figures.
     """
 
-    orders: tuple[OrderFact, ...]
+    orders: tuple[StoredOrder, ...]
     held: int | None
     stock_taken: int | None
     stock_lowest: int | None
-    witnesses: tuple[Witness, ...] = ()
+    witnesses: tuple[ReplicaState, ...] = ()
 
     @classmethod
-    def of_keys(cls, keys: Iterable[str], witnesses: Iterable[Witness] = ()) -> "Audit":
+    def from_keys(
+        cls, keys: Iterable[str], witnesses: Iterable[ReplicaState] = ()
+    ) -> "Audit":
         """Return the audit of a read-back that gave one idempotency key for each time
         that a write was applied.
         """
-        applied = tuple(OrderFact(key, key, -1, "applied", 0, 0) for key in keys)
+        applied = tuple(StoredOrder(key, key, -1, "applied", 0, 0) for key in keys)
         return cls(applied, None, None, None, tuple(witnesses))
 
 
@@ -266,12 +268,12 @@ def audit_json(audit: Audit) -> dict[str, Any]:
     return data
 
 
-PAGE_FILE = "page.jsonl"
-KINDS = ("buy", "look")
+BROWSER_ACTIONS_FILE = "page.jsonl"
+BROWSER_ACTION_KINDS = ("buy", "look")
 
 
 @dataclass(frozen=True, slots=True)
-class Act:
+class BrowserAction:
     """One action in the browser, stored as a line of `page.jsonl`.
 
     Times are seconds since the start of the load. `ended_s` is None if the action never

@@ -1,7 +1,7 @@
 """Drives the storefront in real browsers while faults are injected into the target.
 
-    async with open_page_visits(session, folder) as visits:
-        await visits.succeed(since_s, within_s)
+    async with open_browser_load(session, folder) as visits:
+        await visits.wait_for_success(since_s, within_s)
 
 There are two simulated users, each with a browser, so that one can browse while the
 other waits for an order. Each user knows one URL and follows the page's instructions.
@@ -29,10 +29,20 @@ from selenium.webdriver import Chrome, ChromeOptions
 from selenium.webdriver.chrome.service import Service
 from urllib3.exceptions import HTTPError
 
-from chandlery.bench.analysis.spof import compare_orders
+from chandlery.bench.analysis.spof import count_duplicated_and_lost
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.samples import KINDS, PAGE_FILE, Act, LineWriter
-from chandlery.bench.running.session import BETWEEN_S, LOOKS, OrderSource, SteadySession
+from chandlery.bench.results.samples import (
+    BROWSER_ACTION_KINDS,
+    BROWSER_ACTIONS_FILE,
+    BrowserAction,
+    LineWriter,
+)
+from chandlery.bench.running.session import (
+    AUDIT_READS_MAX,
+    PAUSE_BETWEEN_FAULTS_S,
+    OrderSource,
+    SteadySession,
+)
 from chandlery.bench.targets.launch import open_storefront
 
 BROWSERS = (
@@ -40,17 +50,17 @@ BROWSERS = (
     *("chromium", "chromium-browser", "google-chrome", "chrome"),
 )
 DRIVER = "chromedriver"
-ADDRESS_BAR = "WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIOmniboxFullPopup"
-CLOSES_S = 5.0
+ADDRESS_BAR_FEATURES = "WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIOmniboxFullPopup"
+CLOSE_TIMEOUT_S = 5.0
 # Exceptions raised when the page or the connection to chromedriver fails.
-FAILS = (WebDriverException, HTTPError)
-LOOK_S = 0.05
-PAUSE_S = 0.5  # the delay before a retry
+DRIVER_ERRORS = (WebDriverException, HTTPError)
+PAGE_POLL_S = 0.05
+RETRY_PAUSE_S = 0.5  # the delay before a retry
 # Seconds before a hung page is reloaded. This is longer than the page's own request
 # timeout. The wait doubles after each reload.
-HANGS_S = 20.0
-ADDRESS = "12 Tallow Lane"
-READ = """
+HANG_TIMEOUT_S = 20.0
+DELIVERY_ADDRESS = "12 Tallow Lane"
+READ_PAGE_SCRIPT = """
 const at = (css) => document.querySelector(css);
 const is_stranger = !!at("form.workbench a[href='#account']");
 const text = (css) => (at(css)?.checkVisibility() ? at(css).innerText : "");
@@ -75,7 +85,7 @@ return {
   can_retry: !!at("#again"),
 };
 """
-FILL = """
+FILL_FORM_SCRIPT = """
 for (const [css, value] of Object.entries(arguments[0])) {
   const field = document.querySelector(css);
   field.value = value;
@@ -83,8 +93,8 @@ for (const [css, value] of Object.entries(arguments[0])) {
 }
 document.querySelector(arguments[1]).click();
 """
-THINK_S = 0.5
-OPENS_S = 120.0
+THINK_TIME_S = 0.5
+OPEN_TIMEOUT_S = 120.0
 
 
 def browser_paths() -> tuple[str, str]:
@@ -110,7 +120,7 @@ def open_chromium(prepare: Callable[[ChromeOptions], None] | None = None) -> Chr
     for flag in ("--headless=new", "--disable-dev-shm-usage", "--lang=en"):
         options.add_argument(flag)
     # Chromium loads two hidden pages for each window's address bar. Turn that off.
-    options.add_argument(f"--disable-features={ADDRESS_BAR}")
+    options.add_argument(f"--disable-features={ADDRESS_BAR_FEATURES}")
     # Turn off the animated candle flame, which would be rendered in software at 60
     # frames per second.
     options.add_argument("--force-prefers-reduced-motion")
@@ -138,13 +148,13 @@ def close_chromium(opened: Chrome) -> None:
     for process in family:
         with suppress(psutil.NoSuchProcess):
             process.kill()
-    psutil.wait_procs(family, CLOSES_S)
+    psutil.wait_procs(family, CLOSE_TIMEOUT_S)
     profile = opened.capabilities["chrome"]["userDataDir"]
     shutil.rmtree(profile, ignore_errors=True)
 
 
 @dataclass(frozen=True, slots=True)
-class Page:
+class PageState:
     """A snapshot of the page's state."""
 
     is_there: bool = False  # False on the browser's own error page
@@ -177,16 +187,16 @@ class Page:
         return self.view not in ("", "closed")
 
 
-Enter = Callable[["Shopper"], None]
+SignIn = Callable[["BrowserUser"], None]
 
 
-class Shopper:
+class BrowserUser:
     """One simulated user with a browser."""
 
     def __init__(
         self,
         url: str,
-        enter: Enter,
+        enter: SignIn,
         clock: Callable[[], float] = time.monotonic,
         driver: Chrome | None = None,
     ) -> None:
@@ -194,143 +204,145 @@ class Shopper:
         not close a browser that the caller passed.
         """
         self.url = url
-        self._enter = enter
+        self._sign_in = enter
         self._clock = clock
         self.driver = driver or open_chromium()
-        self._is_guest = driver is not None
-        self.gives_up = Event()
-        self.bought: list[int] = []
+        self._is_driver_borrowed = driver is not None
+        self.stop_requested = Event()
+        self.order_numbers: list[int] = []
         self._lost_page = False
-        self._tries = 0
-        self._patience_s = HANGS_S
+        self._attempt_count = 0
+        self._hang_timeout_s = HANG_TIMEOUT_S
         self._busy_since_s: float | None = None
-        self._steps = {"look": self._look, "buy": self._buy}
+        self._steps = {"look": self._browse_step, "buy": self._buy_step}
 
     def close(self) -> None:
         """Close the browser and delete its profile, unless the caller owns it."""
-        if not self._is_guest:
+        if not self._is_driver_borrowed:
             close_chromium(self.driver)
 
-    def act(self, kind: str) -> Act:
+    def perform_action(self, kind: str) -> BrowserAction:
         """View the catalogue (`kind` "look") or place an order (`kind` "buy"). Retry
-        until the action succeeds or the `gives_up` event is set.
+        until the action succeeds or the `stop_requested` event is set.
         """
-        self._lost_page, self._tries, self._busy_since_s = False, 0, None
-        self._patience_s = HANGS_S
+        self._lost_page, self._attempt_count, self._busy_since_s = False, 0, None
+        self._hang_timeout_s = HANG_TIMEOUT_S
         began_s, ended_s = self._clock(), None
-        if kind == "look" or not self.read().is_there:
-            self.load()
+        if kind == "look" or not self.read_page().is_there:
+            self.reload_page()
         step = self._steps[kind]
-        while not self.gives_up.wait(LOOK_S):
-            if step(self.read()):
+        while not self.stop_requested.wait(PAGE_POLL_S):
+            if step(self.read_page()):
                 ended_s = self._clock()
                 break
-        order = 0 if kind == "look" or ended_s is None else self.bought[-1]
-        return Act(kind, began_s, ended_s, self._lost_page, order)
+        order = 0 if kind == "look" or ended_s is None else self.order_numbers[-1]
+        return BrowserAction(kind, began_s, ended_s, self._lost_page, order)
 
-    def read(self) -> Page:
+    def read_page(self) -> PageState:
         """Return the page's current state. A page that cannot be read, for example
         during navigation, is reported as busy.
         """
         try:
-            return Page(**self.driver.execute_script(READ))
-        except FAILS:
-            return Page(is_there=True, is_busy=True)
+            return PageState(**self.driver.execute_script(READ_PAGE_SCRIPT))
+        except DRIVER_ERRORS:
+            return PageState(is_there=True, is_busy=True)
 
-    def load(self, fragment: str = "") -> None:
-        """Reload the page, ignoring errors. The next `read` reveals a failed load."""
+    def reload_page(self, fragment: str = "") -> None:
+        """Reload the page, ignoring errors. The next `read_page` reveals a
+        failed load.
+        """
         self._busy_since_s = None
-        with suppress(*FAILS):
+        with suppress(*DRIVER_ERRORS):
             self.driver.get("about:blank")
             self.driver.get(self.url + fragment)
 
-    def fill(self, fields: dict[str, Any], button: str) -> None:
+    def submit_form(self, fields: dict[str, Any], button: str) -> None:
         """Fill in form fields and press a button. Errors are ignored, because the
         elements may have just been removed from the page.
         """
-        with suppress(*FAILS):
-            self.driver.execute_script(FILL, fields, button)
+        with suppress(*DRIVER_ERRORS):
+            self.driver.execute_script(FILL_FORM_SCRIPT, fields, button)
 
-    def visit(self, name: str) -> None:
+    def navigate(self, name: str) -> None:
         """Navigate to the URL fragment `name`, and let the page start rendering."""
-        with suppress(*FAILS):
+        with suppress(*DRIVER_ERRORS):
             self.driver.execute_script("location.hash = arguments[0]", name)
             self.driver.execute_async_script("setTimeout(arguments[0])")
 
-    def _look(self, page: Page) -> bool:
+    def _browse_step(self, page: PageState) -> bool:
         """Navigate to the catalogue if necessary. Return True once prices show."""
         if page.shows_price:
             return True
-        if not self._is_delayed(page):
-            self.visit("design")
+        if not self._handle_delay(page):
+            self.navigate("design")
         return False
 
-    def _buy(self, page: Page) -> bool:
+    def _buy_step(self, page: PageState) -> bool:
         """Perform the next step of ordering. Return True once the page confirms a new
         order.
         """
-        if number := self.named_order(page):
-            self.bought.append(number)
+        if number := self.new_order_number(page):
+            self.order_numbers.append(number)
             return True
-        if not self._is_delayed(page):
-            self.go_on(page)
+        if not self._handle_delay(page):
+            self.advance_checkout(page)
         return False
 
-    def named_order(self, page: Page) -> int:
+    def new_order_number(self, page: PageState) -> int:
         """Return the number of a new order that the page shows, or 0."""
-        return 0 if page.order in self.bought else page.order
+        return 0 if page.order in self.order_numbers else page.order
 
-    def go_on(self, page: Page) -> None:
+    def advance_checkout(self, page: PageState) -> None:
         """Take the next step towards an order: sign in, open the form or submit it."""
-        if page.found and page.found not in self.bought:
-            self.visit(f"order/{page.found}")
+        if page.found and page.found not in self.order_numbers:
+            self.navigate(f"order/{page.found}")
         elif page.is_stranger:
-            self._enter(self)
+            self._sign_in(self)
         elif page.can_buy:
-            self._pause()
-            self.order()
+            self._pause_before_retry()
+            self.submit_order()
         else:
-            self.visit("design")
+            self.navigate("design")
 
-    def order(self) -> None:
+    def submit_order(self) -> None:
         """Fill in the order form and submit it."""
-        self.fill({"#quantity": 1, "#address": ADDRESS}, "#buy")
+        self.submit_form({"#quantity": 1, "#address": DELIVERY_ADDRESS}, "#buy")
 
-    def _is_delayed(self, page: Page) -> bool:
+    def _handle_delay(self, page: PageState) -> bool:
         """Handle a busy, failed or missing page by waiting, retrying or reloading.
         Return False if the page is ready for use.
         """
         now_s = time.monotonic()
         if page.is_there and (page.is_busy or not page.is_open):
             self._busy_since_s = self._busy_since_s or now_s
-            if now_s - self._busy_since_s > self._patience_s:
+            if now_s - self._busy_since_s > self._hang_timeout_s:
                 self._lost_page |= not page.is_shop
-                self._patience_s *= 2
-                self.load()
+                self._hang_timeout_s *= 2
+                self.reload_page()
             return True
         self._busy_since_s = None
         if not page.is_there:
             self._lost_page = True
-            self._pause()
-            self.load()
+            self._pause_before_retry()
+            self.reload_page()
         elif page.can_retry:
-            self._pause()
-            self.fill({}, "#again")
+            self._pause_before_retry()
+            self.submit_form({}, "#again")
         return not page.is_there or page.can_retry
 
-    def _pause(self) -> None:
+    def _pause_before_retry(self) -> None:
         """Wait before each attempt except the first."""
-        if self._tries:
-            self.gives_up.wait(PAUSE_S)
-        self._tries += 1
+        if self._attempt_count:
+            self.stop_requested.wait(RETRY_PAUSE_S)
+        self._attempt_count += 1
 
 
-def with_key(key: str) -> Enter:
+def sign_in_with_key(key: str) -> SignIn:
     """Return a sign-in function that passes a demo key to the chain's page."""
-    return lambda shopper: shopper.load(f"#key={key}")
+    return lambda shopper: shopper.reload_page(f"#key={key}")
 
 
-def with_account(name: str = "") -> Enter:
+def sign_in_with_account(name: str = "") -> SignIn:
     """Return a function that signs a user in to the centralized shop. Successive calls
     alternate between registering the account and signing in to it.
     """
@@ -339,117 +351,124 @@ def with_account(name: str = "") -> Enter:
     # may already exist.
     buttons = cycle(("#register", "#sign-in"))
 
-    def enter(shopper: Shopper) -> None:
-        shopper.visit("account")
-        shopper.gives_up.wait(PAUSE_S)
-        shopper.fill({"#name": name, "#password": password}, next(buttons))
+    def enter(shopper: BrowserUser) -> None:
+        shopper.navigate("account")
+        shopper.stop_requested.wait(RETRY_PAUSE_S)
+        shopper.submit_form({"#name": name, "#password": password}, next(buttons))
 
     return enter
 
 
-class PageVisits:
+class BrowserLoad:
     """Two simulated users, of whom one browses and the other buys repeatedly."""
 
-    def __init__(self, people: Sequence[Shopper], writer: LineWriter) -> None:
-        self._people = dict(zip(KINDS, people, strict=True))
-        self._turns = {kind: asyncio.Lock() for kind in KINDS}
+    def __init__(self, people: Sequence[BrowserUser], writer: LineWriter) -> None:
+        self._users = dict(zip(BROWSER_ACTION_KINDS, people, strict=True))
+        self._action_locks = {kind: asyncio.Lock() for kind in BROWSER_ACTION_KINDS}
         self._writer = writer
-        self._news = asyncio.Event()
-        self._wrong = (0, 0)
-        self.acts: list[Act] = []
+        self._action_finished = asyncio.Event()
+        self._reported_anomalies = (0, 0)
+        self.actions: list[BrowserAction] = []
 
-    async def act(self, kind: str) -> None:
-        """Repeat the action `kind` ("look" or "buy") until `leave` is called."""
-        person = self._people[kind]
-        while not person.gives_up.is_set():
-            async with self._turns[kind]:
-                act = await asyncio.to_thread(person.act, kind)
-                self.acts.append(act)
-            self._news.set()
+    async def repeat_action(self, kind: str) -> None:
+        """Repeat the action `kind` ("look" or "buy") until `stop_users` is called."""
+        user = self._users[kind]
+        while not user.stop_requested.is_set():
+            async with self._action_locks[kind]:
+                act = await asyncio.to_thread(user.perform_action, kind)
+                self.actions.append(act)
+            self._action_finished.set()
             self._writer.line(asdict(act))
-            await asyncio.sleep(THINK_S)
+            await asyncio.sleep(THINK_TIME_S)
 
-    async def succeed(self, since_s: float, within_s: float) -> bool:
+    async def wait_for_success(self, since_s: float, within_s: float) -> bool:
         """Wait until each user has finished an action that began after `since_s`.
         Return False on timeout.
         """
         try:
             async with asyncio.timeout(within_s):
-                while {a.kind for a in self.acts if a.began_s > since_s} != {*KINDS}:
-                    self._news.clear()
-                    await self._news.wait()
+                while {a.kind for a in self.actions if a.began_s > since_s} != {
+                    *BROWSER_ACTION_KINDS
+                }:
+                    self._action_finished.clear()
+                    await self._action_finished.wait()
         except TimeoutError:
             return False
         return True
 
-    async def count_orders(self, source: OrderSource) -> tuple[int, int]:
+    async def count_order_anomalies(self, source: OrderSource) -> tuple[int, int]:
         """Return the numbers of duplicated and lost browser orders since the last call.
 
         The simulated buyer is paused while the stored orders are read. If the buyer's
         current purchase hangs, the orders are read without waiting for that purchase.
         """
-        turn, is_open = self._turns["buy"], False
+        lock, is_open = self._action_locks["buy"], False
         try:
-            async with asyncio.timeout(OPENS_S):
-                await turn.acquire()
+            async with asyncio.timeout(OPEN_TIMEOUT_S):
+                await lock.acquire()
         except TimeoutError:
             is_open = True
         try:
-            found = (0, 0)
-            for look in range(LOOKS):
-                if look:
-                    await source.wait(BETWEEN_S)
+            anomalies = (0, 0)
+            for attempt in range(AUDIT_READS_MAX):
+                if attempt:
+                    await source.wait(PAUSE_BETWEEN_FAULTS_S)
                 orders = (await source.audit()).orders
-                there = {order.order for order in orders if order.customer == -1}
-                named = {str(act.order) for act in self.acts if act.order}
-                found = compare_orders(named, there, is_open)
-                if not any(found):
+                stored = {order.order for order in orders if order.customer == -1}
+                confirmed = {str(act.order) for act in self.actions if act.order}
+                anomalies = count_duplicated_and_lost(confirmed, stored, is_open)
+                if not any(anomalies):
                     break
         finally:
             if not is_open:
-                turn.release()
-        before, self._wrong = self._wrong, found
-        return max(0, found[0] - before[0]), max(0, found[1] - before[1])
+                lock.release()
+        before, self._reported_anomalies = self._reported_anomalies, anomalies
+        return max(0, anomalies[0] - before[0]), max(0, anomalies[1] - before[1])
 
-    def leave(self) -> None:
+    def stop_users(self) -> None:
         """Make both users stop."""
-        for person in self._people.values():
-            person.gives_up.set()
+        for user in self._users.values():
+            user.stop_requested.set()
 
 
 @asynccontextmanager
-async def open_page_visits(
+async def open_browser_load(
     session: SteadySession, folder: Path
-) -> AsyncIterator[PageVisits]:
+) -> AsyncIterator[BrowserLoad]:
     """Start two simulated browser users, one who browses and one who buys. Raises
     BenchError if they cannot use the storefront before any fault is injected.
     """
-    url, enter = await asyncio.to_thread(open_page, session)
+    url, enter = await asyncio.to_thread(storefront_access, session)
 
     def clock() -> float:
         return session.now_s
 
     async with AsyncExitStack() as stack:
-        people = []
-        for _ in KINDS:
-            person = await asyncio.to_thread(Shopper, url, enter, clock)
-            people.append(person)
-            stack.push_async_callback(asyncio.to_thread, person.close)
-        writer = LineWriter(folder / PAGE_FILE)
+        users = []
+        for _ in BROWSER_ACTION_KINDS:
+            user = await asyncio.to_thread(BrowserUser, url, enter, clock)
+            users.append(user)
+            stack.push_async_callback(asyncio.to_thread, user.close)
+        writer = LineWriter(folder / BROWSER_ACTIONS_FILE)
         stack.callback(writer.close)
-        visits = PageVisits(people, writer)
-        tasks = [asyncio.create_task(visits.act(kind)) for kind in KINDS]
+        browser_load = BrowserLoad(users, writer)
+        tasks = [
+            asyncio.create_task(browser_load.repeat_action(kind))
+            for kind in BROWSER_ACTION_KINDS
+        ]
         try:
-            if not await visits.succeed(0.0, OPENS_S):
+            if not await browser_load.wait_for_success(0.0, OPEN_TIMEOUT_S):
                 raise BenchError("no browser order succeeded before the first fault")
-            yield visits
+            yield browser_load
         finally:
-            visits.leave()
+            browser_load.stop_users()
             await asyncio.gather(*tasks)
 
 
-def open_page(session: SteadySession) -> tuple[str, Enter]:
+def storefront_access(session: SteadySession) -> tuple[str, SignIn]:
     """Return the storefront's URL and the function that signs a user in."""
     storefront = open_storefront(session.running)
-    enter = with_key(storefront.key) if storefront.key else with_account()
+    enter = (
+        sign_in_with_key(storefront.key) if storefront.key else sign_in_with_account()
+    )
     return storefront.url, enter

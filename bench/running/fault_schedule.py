@@ -10,16 +10,16 @@ from signal import SIGKILL
 from chandlery.bench.clients.control import Control
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults import commands
-from chandlery.bench.faults.cgroups import no_cgroups
-from chandlery.bench.faults.injector import FaultInjector, NotRun
+from chandlery.bench.faults.cgroups import why_no_cgroups
+from chandlery.bench.faults.injector import FaultInjector, FaultUnavailable
 from chandlery.bench.faults.processes import RUNNING_TIMEOUT_S
-from chandlery.bench.results.descriptor import PLACE, PRIMARY, STANDBY
+from chandlery.bench.results.descriptor import PRIMARY, SITE_ROLE, STANDBY
 from chandlery.bench.results.folder import BY_COMMAND, HEAL_FAILED, INJECT_FAILED
 from chandlery.bench.results.samples import NS_PER_S
-from chandlery.bench.running.session import Session
+from chandlery.bench.running.session import LoadSession
 from chandlery.bench.workload.fault_kinds import KIND_BY_NAME, MACHINE_LOSS
 from chandlery.bench.workload.scenario import Fault, Phases
-from chandlery.bench.workload.schedule import fault_moments
+from chandlery.bench.workload.schedule import fault_times_s
 from chandlery.common.processes.children import describe_exit
 
 
@@ -42,33 +42,40 @@ class FaultSchedule:
     """Injects a scenario's faults at their scheduled times.
 
     Each stage of a fault is recorded as an event: "asked", "done", "dead" and
-    "running". A component that the scenario does not restart stays down until `mend` is
-    called, which records the event "mended". Faults that could not be injected are
-    recorded too, so that they are never mistaken for faults that the target survived.
+    "running". A component that the scenario does not restart stays down until
+    `heal_all` is called, which records the event "mended". Faults that could not be
+    injected are recorded too, so that they are never mistaken for faults that the
+    target survived.
     """
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: LoadSession) -> None:
         self._session = session
         self._clock = session.clock
         self._active: list[_ActiveFault] = []
         self._is_over = asyncio.Event()
-        self._commands = 0  # the number of faults that commands have injected so far
+        self._command_fault_count = (
+            0  # the number of faults that commands have injected so far
+        )
 
     async def run(self, faults: Sequence[Fault], phases: Phases, seed: int = 0) -> None:
         """Inject all faults at their times; returns when the last one is over."""
         async with asyncio.TaskGroup() as group:
             for number, fault in enumerate(faults):
-                for turn, at_s in enumerate(fault_moments(fault, f"{seed}/{number}")):
+                for repetition, at_s in enumerate(
+                    fault_times_s(fault, f"{seed}/{number}")
+                ):
                     # A repeated fault picks a random matching component each time. A
                     # fault that happens once picks the first matching component.
                     draw = (
-                        Random(f"{seed}/{number}/{turn}") if fault.times > 1 else None
+                        Random(f"{seed}/{number}/{repetition}")
+                        if fault.times > 1
+                        else None
                     )
                     group.create_task(
                         self._inject(fault, phases.fault_at_s + at_s, draw)
                     )
 
-    async def mend(self) -> None:
+    async def heal_all(self) -> None:
         """Undo the faults that are still active after the load, and wait until killed
         components have restarted. The final check of the orders needs every replica to
         be running.
@@ -79,7 +86,7 @@ class FaultSchedule:
         )
 
     @property
-    def _dead(self) -> set[str]:
+    def _down_components(self) -> set[str]:
         """The components that a fault has taken down."""
         down = (a for a in self._active if KIND_BY_NAME[a.fault.kind].takes_down)
         return {name for active in down for name in active.components}
@@ -90,48 +97,50 @@ class FaultSchedule:
             await self._run_commands(fault, at_s)
             return
         # Each fault has its own connection, so that a slow restart delays no other.
-        if (control := self._session.control()) is None:
+        if (control := self._session.open_control()) is None:
             reason = "the target has no control socket, and the fault no inject command"
-            self._event("not_run", "", fault, reason=reason)
+            self._record_event("not_run", "", fault, reason=reason)
             return
-        name, role = fault.site, PLACE
+        name, role = fault.site, SITE_ROLE
         if not name:
-            name, role = await self._find(fault.roles, draw)
+            name, role = await self._find_live_component(fault.roles, draw)
         if not name:
             reason = f"the target has no component with role {', '.join(fault.roles)}"
-            reason += " that still runs" * bool(self._dead)
-            self._event("not_run", "", fault, reason=reason)
+            reason += " that still runs" * bool(self._down_components)
+            self._record_event("not_run", "", fault, reason=reason)
         elif active := await self._begin(control, fault, name, role):
             if fault.kind == "crash":  # It has no duration and restarts automatically.
                 self._active.remove(active)
                 await active.injector.undo()
             else:
-                await self._lasted(fault, at_s)
+                await self._wait_for_fault_end(fault, at_s)
                 await self._end(active)
 
     async def _begin(
         self, control: Control, fault: Fault, name: str, role: str
     ) -> _ActiveFault | None:
         """Inject a fault into a component or site. Return None if that fails."""
-        reason = no_cgroups() or "the target was started without cgroups"
+        reason = why_no_cgroups() or "the target was started without cgroups"
         injector = self._session.injector(control, reason)
-        active = _ActiveFault(fault, self._components(fault, name), injector)
+        active = _ActiveFault(fault, self._affected_components(fault, name), injector)
         self._active.append(active)
-        self._event("asked", active.name, fault, role=role)
+        self._record_event("asked", active.name, fault, role=role)
         try:
             method = await injector.begin(fault.kind, fault.site or active.components)
-        except NotRun as error:
+        except FaultUnavailable as error:
             self._active.remove(active)
-            self._event("not_run", active.name, fault, reason=str(error))
+            self._record_event("not_run", active.name, fault, reason=str(error))
             return None
         active.is_injected = True
-        self._event("done", active.name, fault, method=method)
+        self._record_event("done", active.name, fault, method=method)
         if KIND_BY_NAME[fault.kind].takes_down:
-            how = "silent" if fault.kind == MACHINE_LOSS else describe_exit(-SIGKILL)
-            self._event("dead", active.name, fault, exit=how)
+            method_text = (
+                "silent" if fault.kind == MACHINE_LOSS else describe_exit(-SIGKILL)
+            )
+            self._record_event("dead", active.name, fault, exit=method_text)
         return active
 
-    def _components(self, fault: Fault, name: str) -> tuple[str, ...]:
+    def _affected_components(self, fault: Fault, name: str) -> tuple[str, ...]:
         """Return all components that a fault on the component or site `name` hits."""
         equipment = self._session.running.equipment
         if fault.site and equipment.places is not None:
@@ -156,9 +165,9 @@ class FaultSchedule:
             await active.injector.running(active.components)
         except BenchError as error:
             facts = {"watched_s": RUNNING_TIMEOUT_S, "reason": str(error)}
-            self._event("not_recovered", name, fault, **facts)
+            self._record_event("not_recovered", name, fault, **facts)
         else:
-            self._event("running" if fault.duration_s else "mended", name, fault)
+            self._record_event("running" if fault.duration_s else "mended", name, fault)
         self._active.remove(active)
 
     def close(self) -> None:
@@ -169,53 +178,67 @@ class FaultSchedule:
 
     async def _run_commands(self, fault: Fault, at_s: float) -> None:
         """Inject a fault with its shell command, keep it for its duration, heal it."""
-        self._commands += 1
-        name = BY_COMMAND + f" {self._commands}" * (self._commands > 1)
+        self._command_fault_count += 1
+        name = BY_COMMAND + f" {self._command_fault_count}" * (
+            self._command_fault_count > 1
+        )
 
         def unhealed(reason: str) -> None:
-            self._event(HEAL_FAILED, name, fault, reason=reason)
+            self._record_event(HEAL_FAILED, name, fault, reason=reason)
             print(f"\nchandlery: heal the target yourself: {reason}", file=sys.stderr)
 
-        self._event("asked", name, fault, role=next(iter(fault.roles), ""))
-        log = self._session.folder / commands.LOG
+        self._record_event("asked", name, fault, role=next(iter(fault.roles), ""))
+        log = self._session.folder / commands.LOG_FILE
         try:
-            async with commands.injected(fault, log, unhealed):
-                self._event("dead", name, fault)
-                await self._lasted(fault, at_s)
+            async with commands.command_fault(fault, log, unhealed):
+                self._record_event("dead", name, fault)
+                await self._wait_for_fault_end(fault, at_s)
         except commands.CommandFailed as error:
-            self._event("not_run", name, fault, reason=str(error))
-            self._event(INJECT_FAILED, name, fault, reason=str(error))
+            self._record_event("not_run", name, fault, reason=str(error))
+            self._record_event(INJECT_FAILED, name, fault, reason=str(error))
         else:
-            self._event("running" if fault.duration_s else "mended", name, fault)
+            self._record_event("running" if fault.duration_s else "mended", name, fault)
 
-    async def _lasted(self, fault: Fault, at_s: float) -> None:
+    async def _wait_for_fault_end(self, fault: Fault, at_s: float) -> None:
         """Wait until it is time to undo a fault that began at `at_s`."""
         if fault.duration_s is None:
             await self._is_over.wait()
         else:
             await self._clock.sleep_until(int((at_s + fault.duration_s) * NS_PER_S))
 
-    async def _find(self, roles: Sequence[str], draw: Random | None) -> tuple[str, str]:
+    async def _find_live_component(
+        self, roles: Sequence[str], draw: Random | None
+    ) -> tuple[str, str]:
         """Return the name and role of a live component that has one of `roles`.
 
         Call this at injection time, because a role such as "primary" can move to
         another component.
         """
         alive = [
-            c for c in self._session.descriptor.components if c.name not in self._dead
+            c
+            for c in self._session.descriptor.components
+            if c.name not in self._down_components
         ]
         for role in roles:
-            if (name := await self._session.holder(role)) is not None:
+            if (name := await self._session.component_with_role(role)) is not None:
                 for component in alive:
                     if component.name == name:
                         return name, role
-            found = [component.name for component in alive if component.role == role]
-            if role == STANDBY and (primary := await self._session.holder(PRIMARY)):
+            candidates = [
+                component.name for component in alive if component.role == role
+            ]
+            if role == STANDBY and (
+                primary := await self._session.component_with_role(PRIMARY)
+            ):
                 databases = (c.name for c in alive if c.role == "database")
-                found = [name for name in databases if name != primary]
-            if found:
-                return (found[0] if draw is None else draw.choice(found)), role
+                candidates = [name for name in databases if name != primary]
+            if candidates:
+                return (
+                    candidates[0] if draw is None else draw.choice(candidates)
+                ), role
         return "", ""
 
-    def _event(self, event: str, component: str, fault: Fault, **facts: object) -> None:
+    def _record_event(
+        self, event: str, component: str, fault: Fault, **facts: object
+    ) -> None:
         self._session.event(event, component, fault=fault.kind, **facts)

@@ -8,24 +8,26 @@ from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from chandlery.bench.clients.interface import Adapter, Operation, Progress
+from chandlery.bench.clients.interface import Adapter, Operation, ProgressCallback
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import Outcome
-from chandlery.bench.running.session import Session
-from chandlery.bench.targets.launch import Running
+from chandlery.bench.running.session import LoadSession
+from chandlery.bench.targets.launch import RunningTarget
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.schedule import Session as Visit
 from chandlery.bench.workload.schedule import Step
-from chandlery.common.documents import Unreadable, read_json
+from chandlery.common.documents import UnreadableInputError, read_json
 
-PAST_BUYERS = 50
-PAST_ATTEMPTS = 5
-PAST_ATTEMPT_TIMEOUT_S = 20.0
-HOUSEKEEPING = ("VACUUM (ANALYZE)", "CHECKPOINT")
+PRELOAD_BUYERS = 50
+PRELOAD_ATTEMPTS = 5
+PRELOAD_ATTEMPT_TIMEOUT_S = 20.0
+MAINTENANCE_STATEMENTS = ("VACUUM (ANALYZE)", "CHECKPOINT")
 DATABASE, SUPERUSER = "shop", "chandlery"
 
 
-async def give_past(running: Running, scenario: Scenario, progress: Progress) -> None:
+async def preload_orders(
+    running: RunningTarget, scenario: Scenario, progress: ProgressCallback
+) -> None:
     """Fill a fresh target with `scenario.past_orders` orders, because real shops are
     not empty. The orders go through the normal API; raises BenchError if they are
     refused.
@@ -36,53 +38,59 @@ async def give_past(running: Running, scenario: Scenario, progress: Progress) ->
     orders = scenario.past_orders
     progress(f"preloading {orders} orders")
     scenario = replace(scenario, sites=())  # preload without the delays between sites
-    session = Session(running, scenario, running.folder, progress)
+    session = LoadSession(running, scenario, running.folder, progress)
     async with session.connected():
         adapter = session.adapter
-        setup = await adapter.setup(PAST_BUYERS, progress)
-        visits = _visits(scenario.workload.counted[0], orders, setup.choices)
-        await adapter.provision(visits, min(PAST_BUYERS, orders), lambda text: None)
+        setup = await adapter.setup(PRELOAD_BUYERS, progress)
+        sessions = _preload_sessions(
+            scenario.workload.counted[0], orders, setup.item_count
+        )
+        await adapter.provision(
+            sessions, min(PRELOAD_BUYERS, orders), lambda text: None
+        )
         try:
             async with asyncio.TaskGroup() as group:
-                for shopper in range(PAST_BUYERS):
-                    group.create_task(_buy(adapter, visits[shopper::PAST_BUYERS]))
+                for shopper in range(PRELOAD_BUYERS):
+                    group.create_task(
+                        _place_orders(adapter, sessions[shopper::PRELOAD_BUYERS])
+                    )
         except BaseExceptionGroup as problems:
             raise problems.exceptions[0] from None
-    await _keep_house(running.folder)
+    await _vacuum(running.folder)
 
 
-def _visits(operation: str, orders: int, designs: int) -> list[Visit]:
+def _preload_sessions(operation: str, orders: int, designs: int) -> list[Visit]:
     # A random prefix makes the orders' idempotency keys unique.
     name = secrets.token_hex(8)
     return [
         Visit(
             number,
             0.0,
-            number % PAST_BUYERS,
+            number % PRELOAD_BUYERS,
             "past",
-            (_step(operation, name, number, designs),),
+            (_preload_step(operation, name, number, designs),),
         )
         for number in range(orders)
     ]
 
 
-def _step(operation: str, name: str, number: int, designs: int) -> Step:
+def _preload_step(operation: str, name: str, number: int, designs: int) -> Step:
     reference = hashlib.sha256(f"{name}/{number}".encode()).hexdigest()
     return Step(operation, 0.0, number % designs, 1, reference)
 
 
-async def _buy(adapter: Adapter, visits: Sequence[Visit]) -> None:
+async def _place_orders(adapter: Adapter, sessions: Sequence[Visit]) -> None:
     """Place one customer's orders in sequence, with retries."""
-    for visit in visits:
-        operation = Operation(visit, 0, visit.steps[0], None)
+    for session in sessions:
+        operation = Operation(session, 0, session.steps[0], None)
         error: str | None = None
-        for attempt in range(1, PAST_ATTEMPTS + 1):
+        for attempt in range(1, PRELOAD_ATTEMPTS + 1):
             operation.attempt = attempt
             try:
-                async with asyncio.timeout(PAST_ATTEMPT_TIMEOUT_S):
+                async with asyncio.timeout(PRELOAD_ATTEMPT_TIMEOUT_S):
                     answer = await adapter.perform(operation)
             except TimeoutError:
-                error = f"no answer within {PAST_ATTEMPT_TIMEOUT_S:g} s"
+                error = f"no answer within {PRELOAD_ATTEMPT_TIMEOUT_S:g} s"
                 continue
             if answer.outcome is Outcome.OK:
                 break
@@ -91,25 +99,25 @@ async def _buy(adapter: Adapter, visits: Sequence[Visit]) -> None:
             raise BenchError(f"it rejected the preloaded orders: {error}")
 
 
-async def _keep_house(folder: Path) -> None:
+async def _vacuum(folder: Path) -> None:
     """Run VACUUM and CHECKPOINT, as PostgreSQL does periodically, if the target has a
     database of its own.
     """
     try:
         admin = read_json(folder / "admin.json")
         password = str(read_json(folder / "secrets.json")["superuser"])
-        places = urlsplit(str(admin["dsn"])).netloc.rpartition("@")[2]
-    except (Unreadable, LookupError, TypeError):
+        host_list = urlsplit(str(admin["dsn"])).netloc.rpartition("@")[2]
+    except (UnreadableInputError, LookupError, TypeError):
         return  # the target is a chain or uses an external database
     import asyncpg
 
-    url = f"postgresql://{places}/{DATABASE}"
+    url = f"postgresql://{host_list}/{DATABASE}"
     try:
         connection = await asyncpg.connect(
             url, user=SUPERUSER, password=password, target_session_attrs="primary"
         )
         try:
-            for statement in HOUSEKEEPING:
+            for statement in MAINTENANCE_STATEMENTS:
                 await connection.execute(statement)
         finally:
             await connection.close()

@@ -38,48 +38,60 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from chandlery.bench.clients.control import Control, ControlError, primary_locator
-from chandlery.bench.clients.interface import Adapter, Operation, Progress
-from chandlery.bench.clients.sites import CustomersAbroad
+from chandlery.bench.clients.interface import Adapter, Operation, ProgressCallback
+from chandlery.bench.clients.sites import MultiSiteClient
 from chandlery.bench.errors import BenchError
-from chandlery.bench.faults.cgroups import no_cgroups
+from chandlery.bench.faults.cgroups import why_no_cgroups
 from chandlery.bench.faults.injector import FaultInjector
 from chandlery.bench.load.factory import make_adapter
-from chandlery.bench.load.generator import Clock, Generator, PreciseTimer, new_loop
-from chandlery.bench.results.descriptor import PRIMARY, drawn_places
-from chandlery.bench.results.folder import EVENTS, HISTORY, LAG, NOW, PLACES, write_json
+from chandlery.bench.load.generator import (
+    LoadClock,
+    LoadGenerator,
+    PreciseTimer,
+    new_event_loop,
+)
+from chandlery.bench.results.descriptor import PRIMARY, site_diagram_entries
+from chandlery.bench.results.folder import (
+    EVENTS_FILE,
+    HISTORY_FILE,
+    LAG_FILE,
+    LIVE_STATE_FILE,
+    SITES_FILE,
+    write_json,
+)
 from chandlery.bench.results.samples import NS_PER_S, Audit, LineWriter, Record
-from chandlery.bench.targets.launch import Launcher, Running
+from chandlery.bench.targets.launch import Launcher, RunningTarget
 from chandlery.bench.workload.fault_kinds import MACHINE_LOSS
 from chandlery.bench.workload.reading import parse_scenario
 from chandlery.bench.workload.scenario import RatePoint, Scenario
 from chandlery.bench.workload.schedule import Session as Visit
-from chandlery.bench.workload.schedule import schedule
+from chandlery.bench.workload.schedule import make_schedule
 
 if TYPE_CHECKING:
-    from chandlery.bench.faults.distances import Distances
+    from chandlery.bench.faults.distances import SiteNetwork
     from chandlery.bench.harness.loading import WorkloadFile
 
 POLL_S = 0.1
-WATCH_S = 0.2
+STATE_POLL_S = 0.2
 LONG_S = 1  # The live web page counts a customer as waiting after this many seconds.
 # A target counts as healthy once no operation has failed for this many seconds.
 STEADY_S = 2.0
 # A target counts as healthy only if every kind of operation has succeeded within this
 # many seconds.
-LATELY_S = 3.0
-AGAIN_S = 60.0  # the time allowed for recovery after a fault
-BETWEEN_S = 1.5
-# Seconds from the start signal (`SteadyLoad.doors`) to the start of the load.
-OPENS_IN_S = 0.1
+RECENT_WINDOW_S = 3.0
+RECOVERY_TIMEOUT_S = 60.0  # the time allowed for recovery after a fault
+PAUSE_BETWEEN_FAULTS_S = 1.5
+# Seconds from the start signal (`SteadyLoad.start_signal`) to the start of the load.
+START_DELAY_S = 0.1
 # The stored orders are read up to this many times before a missing order counts as
 # lost.
-LOOKS = 4
+AUDIT_READS_MAX = 4
 AUDIT_ATTEMPTS = 20
 AUDIT_PAUSE_S = 1.0
 T = TypeVar("T")
 
 
-class KeptHistory(LineWriter):
+class BufferedHistory(LineWriter):
     """A writer for the log of client operations that also keeps them in memory."""
 
     def __init__(self, path: Path) -> None:
@@ -106,17 +118,17 @@ class OrderSource(Protocol):
         """Wait for this many seconds."""
 
 
-class Session:
+class LoadSession:
     """One period of load on one running target. Samples are written to `folder`. Times
     are in seconds since the start of the load.
     """
 
     def __init__(
         self,
-        running: Running,
+        running: RunningTarget,
         scenario: Scenario,
         folder: Path,
-        progress: Progress,
+        progress: ProgressCallback,
         workload: "WorkloadFile | None" = None,
     ) -> None:
         """`workload` is the user's workload; the default is the built-in shop."""
@@ -127,34 +139,34 @@ class Session:
         self.operations = scenario.operations
         self.folder = folder
         self.progress = progress
-        client, places = scenario.client, running.folder
+        client, target_folder = scenario.client, running.folder
         self.adapter = make_adapter(
-            running.descriptor, places, client, workload=workload
+            running.descriptor, target_folder, client, workload=workload
         )
-        self.happened: list[dict[str, Any]] = []
+        self.events: list[dict[str, Any]] = []
         # Client operations in progress, with their start times; see
-        # `Generator.waiting`.
+        # `LoadGenerator.waiting`.
         self.waiting: Mapping[int, tuple[Operation, int]] = {}
         self.writers: dict[str, LineWriter] = {}
-        self.clock: Clock
-        self._locate = primary_locator(places)
-        self._closing = AsyncExitStack()
+        self.clock: LoadClock
+        self._locate_role = primary_locator(target_folder)
+        self._cleanup = AsyncExitStack()
 
     @asynccontextmanager
     async def connected(self) -> AsyncIterator[None]:
         """Stay connected to the target while the `async with` block runs."""
         if self.running.distances is not None and self.scenario.sites:
-            self.adapter = await _abroad(
+            self.adapter = await _multi_site_client(
                 self.adapter, self.running, self.scenario, self._workload
             )
         try:
             await self.adapter.open()
             yield
         finally:
-            await self._closing.aclose()
+            await self._cleanup.aclose()
             await self.adapter.close()
 
-    def control(self) -> Control | None:
+    def open_control(self) -> Control | None:
         """Return a new connection to the target's process supervisor, or None if there
         is no supervisor. Each caller gets its own connection, so that one slow request
         does not delay other callers.
@@ -162,7 +174,7 @@ class Session:
         if self.descriptor.control is None:
             return None
         control = Control(self.descriptor.control)
-        self._closing.push_async_callback(control.close)
+        self._cleanup.push_async_callback(control.close)
         return control
 
     def injector(self, control: Control, no_links: str) -> FaultInjector:
@@ -173,8 +185,8 @@ class Session:
         # Remove any remaining packet filters when the session ends, so that the target
         # can shut down cleanly.
         if equipment.cgroups is not None:
-            cgroups = equipment.cgroups.branch()
-            self._closing.callback(cgroups.close)
+            cgroups = equipment.cgroups.new_view()
+            self._cleanup.callback(cgroups.close)
             equipment = dataclasses.replace(equipment, cgroups=cgroups)
         return FaultInjector(control, self.descriptor, equipment, no_links)
 
@@ -189,43 +201,47 @@ class Session:
             timer = PreciseTimer()
             timer.open()
             closing.callback(timer.close)
-            for name in (HISTORY, LAG, EVENTS, *more):
-                has_memory = keeps_records and name == HISTORY
-                make = KeptHistory if has_memory else LineWriter
-                self.writers[name] = make(self.folder / name)
+            for name in (HISTORY_FILE, LAG_FILE, EVENTS_FILE, *more):
+                has_memory = keeps_records and name == HISTORY_FILE
+                history_class = BufferedHistory if has_memory else LineWriter
+                self.writers[name] = history_class(self.folder / name)
                 closing.callback(self.writers[name].close)
-            closing.callback((self.folder / NOW).unlink, missing_ok=True)
-            self.clock = Clock.starting_in(delay_s, timer)
+            closing.callback((self.folder / LIVE_STATE_FILE).unlink, missing_ok=True)
+            self.clock = LoadClock.starting_in(delay_s, timer)
             if self.running.distances is not None:
-                await closing.enter_async_context(self._map(self.running.distances))
+                await closing.enter_async_context(
+                    self._publish_site_map(self.running.distances)
+                )
             yield
 
-    def _map(self, distances: "Distances") -> AbstractAsyncContextManager[None]:
+    def _publish_site_map(
+        self, distances: "SiteNetwork"
+    ) -> AbstractAsyncContextManager[None]:
         """Tell the live web page which geographic site each component is at, and inject
         the site outages that the user requests on that page.
         """
-        from chandlery.bench.live.places import breaking_places
+        from chandlery.bench.live.places import applying_region_actions
 
-        control = self.control()
+        control = self.open_control()
         assert control is not None, "what stands in several places was started here"
         where = self.descriptor.as_json(), distances.sites, distances.site_of
-        write_json(self.folder / PLACES, drawn_places(*where))
+        write_json(self.folder / SITES_FILE, site_diagram_entries(*where))
         injector = partial(self.injector, control, "")
-        return breaking_places(self.folder, injector, self.show)
+        return applying_region_actions(self.folder, injector, self.update_live_files)
 
     def event(self, event: str, component: str = "", **facts: object) -> float:
         """Record an event, and return its time in seconds since the load began."""
         now_ns = self.clock.now_ns()
         line = {"at_ns": now_ns, "event": event, "component": component, **facts}
-        self.writers[EVENTS].line(line)
-        self.happened.append(line)
+        self.writers[EVENTS_FILE].line(line)
+        self.events.append(line)
         return now_ns / NS_PER_S
 
-    def show(self) -> None:
+    def update_live_files(self) -> None:
         """Update the files that the live web page reads: the log of operations and the
         customers who are currently waiting.
         """
-        self.writers[HISTORY].flush()
+        self.writers[HISTORY_FILE].flush()
         waiting = self.waiting.values()  # ordered from the longest wait to the shortest
         counted = self.scenario.workload.counted
         buying = [
@@ -234,7 +250,7 @@ class Session:
             if at.step.operation in counted
         ]
         long_ns = self.clock.now_ns() - LONG_S * NS_PER_S
-        asked_ns = [one["at_ns"] for one in self.happened if one["event"] == "asked"]
+        asked_ns = [one["at_ns"] for one in self.events if one["event"] == "asked"]
         now: dict[str, Any] = {
             "began_at": self.clock.wall_s,
             "waiting": sum(ns < long_ns for _, ns in waiting),
@@ -251,9 +267,9 @@ class Session:
                 for name in names
             ],
         }
-        if (places := self.running.equipment.places) is not None:
-            now |= {"buying": buying, "faults": places.faults}
-        write_json(self.folder / NOW, now)
+        if (sites := self.running.equipment.places) is not None:
+            now |= {"buying": buying, "faults": sites.faults}
+        write_json(self.folder / LIVE_STATE_FILE, now)
 
     @property
     def now_s(self) -> float:
@@ -264,9 +280,9 @@ class Session:
         """Sleep for `seconds` seconds while the load keeps running."""
         await self.clock.sleep_until(self.clock.now_ns() + int(seconds * NS_PER_S))
 
-    async def holder(self, role: str) -> str | None:
+    async def component_with_role(self, role: str) -> str | None:
         """Return the component that currently holds a role such as "primary"."""
-        return None if self._locate is None else await self._locate(role)
+        return None if self._locate_role is None else await self._locate_role(role)
 
     async def audit(self) -> Audit:
         """Read all stored orders from the target. Failed reads are retried, because the
@@ -288,18 +304,18 @@ def _leads_to(operation: Operation, names: Collection[str]) -> bool:
     return any(step.operation in names for step in steps)
 
 
-async def _abroad(
+async def _multi_site_client(
     auditor: Adapter,
-    running: Running,
+    running: RunningTarget,
     scenario: Scenario,
     workload: "WorkloadFile | None",
 ) -> Adapter:
     """Return a client that sends each customer's requests from that customer's site."""
     assert running.distances is not None, "the target stands in several places"
-    running.distances.gather()
-    places = [
+    running.distances.disable_delays()
+    site_adapters = [
         make_adapter(
-            await running.distances.entrances(running.descriptor, site),
+            await running.distances.descriptor_for_site(running.descriptor, site),
             running.folder,
             scenario.client,
             asks_first=True,
@@ -307,7 +323,7 @@ async def _abroad(
         )
         for site in range(len(scenario.sites))
     ]
-    return CustomersAbroad(auditor, places)
+    return MultiSiteClient(auditor, site_adapters)
 
 
 @dataclass(frozen=True, slots=True)
@@ -318,10 +334,10 @@ class SteadyLoad:
     - `faults` lists the kinds of fault that the target must support.
     - `has_cgroups` is passed to `Launcher`.
     - `admit` filters the planned client sessions before the load starts.
-    - `comes` is called when a session is due, and returns False to skip it.
+    - `should_run` is called when a session is due, and returns False to skip it.
     - `sites` is a comma-separated list of cities for the target and its customers.
-    - `doors` is an optional event; the load does not start until it is set.
-    - `furnish` is awaited once the target runs, before any client connects.
+    - `start_signal` is an optional event; the load does not start until it is set.
+    - `on_started` is awaited once the target runs, before any client connects.
     - `signed` is the number of sessions whose orders are signed in advance (None: all).
     - `scenario` is the text of a scenario that replaces `steady.toml`.
     - `on_change` is called whenever a component's state changes.
@@ -335,37 +351,39 @@ class SteadyLoad:
     has_cgroups: bool | None = None
     admit: Callable[[Sequence[Visit]], Sequence[Visit]] = lambda visits: visits
     sites: str = ""
-    comes: Callable[[], bool] = lambda: True
-    doors: asyncio.Event | None = None
-    furnish: Callable[[Running], Awaitable[None]] | None = None
+    should_run: Callable[[], bool] = lambda: True
+    start_signal: asyncio.Event | None = None
+    on_started: Callable[[RunningTarget], Awaitable[None]] | None = None
     signed: int | None = None
     scenario: str = ""
     on_change: Callable[[], None] = lambda: None
 
 
-class SteadySession(Session):
+class SteadySession(LoadSession):
     """A target under a light, constant load, with one fault injected at a time."""
 
-    def __init__(self, running: Running, plan: SteadyLoad, progress: Progress) -> None:
-        super().__init__(running, _scenario(plan), plan.folder, progress)
-        control = self.control()
+    def __init__(
+        self, running: RunningTarget, plan: SteadyLoad, progress: ProgressCallback
+    ) -> None:
+        super().__init__(running, _steady_scenario(plan), plan.folder, progress)
+        control = self.open_control()
         if control is None:
             raise BenchError(
                 f"{plan.target} has no control socket: no fault can be made"
             )
         self.supervisor = control
-        why = no_cgroups() or "the target was started without cgroups"
-        reason = f"there are no relays in this target's links, and {why}"
+        no_links_reason = why_no_cgroups() or "the target was started without cgroups"
+        reason = f"there are no relays in this target's links, and {no_links_reason}"
         self._injector = self.injector(control, reason)
         self._plan = plan
         self._tasks: list[asyncio.Task[Any]] = []
-        self._generator: Generator
+        self._generator: LoadGenerator
 
     @property
     def records(self) -> Sequence[Record]:
         """Every completed operation so far."""
-        history = self.writers[HISTORY]
-        assert isinstance(history, KeptHistory), "asked for in `under_load`"
+        history = self.writers[HISTORY_FILE]
+        assert isinstance(history, BufferedHistory), "asked for in `under_load`"
         return history.records
 
     @property
@@ -375,24 +393,26 @@ class SteadySession(Session):
         return next(filter(None, ended), None)
 
     @asynccontextmanager
-    async def under_load(self) -> AsyncIterator[None]:
+    async def running_load(self) -> AsyncIterator[None]:
         """Run the load during the `async with` block. On exit, wait for the client
         sessions that are still in progress.
         """
         scenario, adapter = self.scenario, self.adapter
         setup = await adapter.setup(scenario.customers, self.progress)
-        visits = schedule(scenario, scenario.seed, setup.choices, kept_max=0)
+        sessions = make_schedule(scenario, scenario.seed, setup.item_count, kept_max=0)
         self.progress("provisioning customers")
-        signed = visits[: self._plan.signed]
+        signed = sessions[: self._plan.signed]
         await adapter.provision(signed, scenario.customers, self.progress)
         if self.running.distances is not None:
-            self.running.distances.spread()
-        visits = self._plan.admit(visits)
-        load = Generator(scenario, adapter, visits, self._plan.comes)
+            self.running.distances.enable_delays()
+        sessions = self._plan.admit(sessions)
+        load = LoadGenerator(scenario, adapter, sessions, self._plan.should_run)
         self._generator, self.waiting = load, load.waiting
         async with self.recording(load.start_delay_s, keeps_records=True):
-            work = self._sell(load)
-            self._tasks = [asyncio.create_task(w) for w in (work, self._watch())]
+            work = self._generate_load(load)
+            self._tasks = [
+                asyncio.create_task(w) for w in (work, self._watch_components())
+            ]
             try:
                 yield
                 await self.stop_arrivals()
@@ -401,63 +421,63 @@ class SteadySession(Session):
                     task.cancel()
                 await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def _sell(self, load: Generator) -> None:
-        if self._plan.doors is not None:
-            await self._plan.doors.wait()
-            self.clock = Clock.starting_in(OPENS_IN_S, self.clock.timer)
-        await load.run(self.clock, self.writers[HISTORY], self.writers[LAG])
+    async def _generate_load(self, load: LoadGenerator) -> None:
+        if self._plan.start_signal is not None:
+            await self._plan.start_signal.wait()
+            self.clock = LoadClock.starting_in(START_DELAY_S, self.clock.timer)
+        await load.run(self.clock, self.writers[HISTORY_FILE], self.writers[LAG_FILE])
 
     async def stop_arrivals(self) -> None:
         """Stop new arrivals and wait for the sessions in progress."""
         self._generator.stop_arrivals()
         await self._tasks[0]
 
-    async def send_home(self) -> None:
+    async def cancel_load(self) -> None:
         """Cancel the load immediately, including the sessions in progress."""
         self._tasks[0].cancel()
         await asyncio.wait(self._tasks[:1])
 
-    async def begin(self, kind: str, component: str) -> tuple[float, str]:
-        """Inject a fault and return its time and method, or raise NotRun."""
+    async def begin_fault(self, kind: str, component: str) -> tuple[float, str]:
+        """Inject a fault and return its time and method, or raise FaultUnavailable."""
         moment_s = self.event("asked", component, fault=kind)
         method = await self._injector.begin(kind, component)
         self.event("begun", component, fault=kind, method=method)
         return moment_s, method
 
-    async def end(self) -> float:
+    async def end_fault(self) -> float:
         """Undo the current fault, and return the time at which undoing began."""
         moment_s = self.event("healing")
         await self._injector.end()
         self.event("healed")
         return moment_s
 
-    async def split(self, side: Collection[str]) -> None:
+    async def partition(self, side: Collection[str]) -> None:
         """Undo the current fault, then partition the components in `side` from all
-        other components. Raises NotRun if the partition cannot be injected.
+        other components. Raises FaultUnavailable if the partition cannot be injected.
         """
         await self._injector.undo()
         if side:
-            await self.begin("split", "+".join(sorted(side)))
+            await self.begin_fault("split", "+".join(sorted(side)))
         else:
             self.event("healed")
 
-    async def well(self, within_s: float) -> float | None:
+    async def wait_until_healthy(self, within_s: float) -> float | None:
         """Wait until every kind of operation has worked for STEADY_S seconds. Return
         the time of the last failure, or None if `within_s` seconds pass first.
         """
         deadline_s = self.now_s + within_s
         while self.now_s < deadline_s:
-            since_s = works_since(self.records, self.operations, self.now_s)
+            since_s = healthy_since_s(self.records, self.operations, self.now_s)
             if since_s is not None and self.now_s - since_s >= STEADY_S:
                 return since_s
             await asyncio.sleep(POLL_S)
         return None
 
-    async def _watch(self) -> None:
+    async def _watch_components(self) -> None:
         """Record an event whenever a component's state or the primary database changes.
         Runs until cancelled.
         """
-        control = self.control()
+        control = self.open_control()
         assert control is not None, "checked before"
         states: dict[str, str] = {}
         holder: str | None = None
@@ -468,14 +488,14 @@ class SteadySession(Session):
                         self.event(now.state, now.name, exit=now.exit)
                         self._plan.on_change()
                     states[now.name] = now.state
-            found = await self.holder(PRIMARY)
-            if found is not None and found != holder:
-                self.event("primary", found, before=holder)
-                holder = found
-            await asyncio.sleep(WATCH_S)
+            current_primary = await self.component_with_role(PRIMARY)
+            if current_primary is not None and current_primary != holder:
+                self.event("primary", current_primary, before=holder)
+                holder = current_primary
+            await asyncio.sleep(STATE_POLL_S)
 
 
-def works_since(
+def healthy_since_s(
     records: Sequence[Record], operations: Sequence[str], now_s: float
 ) -> float | None:
     """Return the time of the target's last recent failure, or 0 if it had none.
@@ -494,13 +514,13 @@ def works_since(
                 failed_s = max(failed_s, ended_s)
             elif record.operation in served:
                 served[record.operation] = max(served[record.operation], ended_s)
-    lately_s = max(failed_s, now_s - LATELY_S)
+    lately_s = max(failed_s, now_s - RECENT_WINDOW_S)
     return failed_s if all(at_s > lately_s for at_s in served.values()) else None
 
 
 @asynccontextmanager
 async def steady_load(
-    plan: SteadyLoad, progress: Progress
+    plan: SteadyLoad, progress: ProgressCallback
 ) -> AsyncIterator[SteadySession]:
     """Start the target and its load; stop both afterwards."""
     plan.folder.mkdir(parents=True, exist_ok=True)
@@ -509,21 +529,21 @@ async def steady_load(
         plan.folder,
         faults=plan.faults,
         has_cgroups=plan.has_cgroups,
-        sites=_scenario(plan).sites,
+        sites=_steady_scenario(plan).sites,
     )
     try:
         progress("starting")
         running = await launcher.start()
-        if plan.furnish is not None:
-            await plan.furnish(running)
+        if plan.on_started is not None:
+            await plan.on_started(running)
         session = SteadySession(running, plan, progress)
-        async with session.connected(), session.under_load():
+        async with session.connected(), session.running_load():
             yield session
     finally:
         await launcher.stop()
 
 
-def _scenario(plan: SteadyLoad) -> Scenario:
+def _steady_scenario(plan: SteadyLoad) -> Scenario:
     shipped = files("chandlery.bench.running") / "steady.toml"
     text = plan.scenario or shipped.read_text(encoding="utf-8")
     if plan.sites:
@@ -533,7 +553,7 @@ def _scenario(plan: SteadyLoad) -> Scenario:
     scenario = parse_scenario(text, "steady.toml")
     return dataclasses.replace(
         scenario,
-        phases=scenario.phases.holding(plan.load_s),
+        phases=scenario.phases.with_after_fault(plan.load_s),
         arrivals=(RatePoint(0.0, plan.sessions_per_s),),
     )
 
@@ -545,16 +565,16 @@ def run_loop(main: Coroutine[Any, Any, T]) -> T:
     processes that it started. SystemExit is raised afterwards.
     """
     signals: list[int] = []
-    with asyncio.Runner(loop_factory=new_loop) as runner:
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
         try:
-            return runner.run(_until_stopped(main, signals))
+            return runner.run(_run_until_signal(main, signals))
         except asyncio.CancelledError:
             if signals:
                 raise SystemExit(128 + signals[0]) from None
             raise
 
 
-async def _until_stopped(main: Coroutine[Any, Any, T], signals: list[int]) -> T:
+async def _run_until_signal(main: Coroutine[Any, Any, T], signals: list[int]) -> T:
     task = asyncio.current_task()
     assert task is not None
 

@@ -20,55 +20,60 @@ from chandlery.bench.capacity.allowance import CpuLimiter
 from chandlery.bench.clients.control import (
     Control,
     ControlError,
-    machine_use,
-    sample,
+    machine_cpu_use,
+    sample_resources,
 )
-from chandlery.bench.clients.interface import Adapter, Operation, Progress, Setup
+from chandlery.bench.clients.interface import (
+    Adapter,
+    Operation,
+    ProgressCallback,
+    SetupResult,
+)
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults import commands
 from chandlery.bench.harness.loading import WorkloadFile
-from chandlery.bench.load.generator import Generator, LoadReport
+from chandlery.bench.load.generator import LoadGenerator, LoadReport
 from chandlery.bench.load.workers import Assignment, PoolLoad, WorkerPool, client_files
 from chandlery.bench.results.folder import (
-    AUDIT,
-    COMPONENTS,
+    AUDIT_FILE,
+    COMPONENTS_FILE,
     HEAL_FAILED,
-    HISTORY,
-    HOST_SILENCE_S,
-    IDLE_CORES,
-    LAG,
-    OBSERVATIONS,
-    SHELF_CPU_MS,
-    STARTED,
-    WHOLE,
+    HISTORY_FILE,
+    HOST_SILENCE_KEY,
+    IDLE_CORES_KEY,
+    LAG_FILE,
+    OBSERVATIONS_FILE,
+    READ_CPU_MS_KEY,
+    STARTED_FILE,
+    TRIAL_FILE,
     write_json,
 )
 from chandlery.bench.results.samples import NS_PER_S, LineWriter, Outcome, audit_json
 from chandlery.bench.running.fault_schedule import FaultSchedule
-from chandlery.bench.running.session import Session
-from chandlery.bench.targets.launch import Running
+from chandlery.bench.running.session import LoadSession
+from chandlery.bench.targets.launch import RunningTarget
 from chandlery.bench.workload.profile import NO_READ_BACK
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.schedule import Session as Visit
-from chandlery.bench.workload.schedule import schedule
+from chandlery.bench.workload.schedule import make_schedule
 from chandlery.bench.workload.shop import SHOP
 
 # After Ctrl-C, the time limit for undoing faults, and also for reading the stored
 # orders.
 CLEANUP_TIMEOUT_S = 30.0
-PERIOD_S = 1.0  # the interval of progress lines and resource samples
-LATE_PERIOD_S = 0.25
+SAMPLE_INTERVAL_S = 1.0  # the interval of progress lines and resource samples
+SLO_CHECK_INTERVAL_S = 0.25
 # Seconds to wait after latency is added between sites, so that adaptive timeouts can
 # adjust.
 SETTLE_S = 3.0
-LOOKERS = 4
+CONCURRENT_READERS = 4
 READ_TIMEOUT_S = 30.0
-IDLE_S, LOOKING_S = 0.5, 1.0
+IDLE_S, READ_MEASUREMENT_S = 0.5, 1.0
 IDLE_SHARE, IDLE_S_MAX = 0.2, 5.0
 """The duration of the idle CPU measurement is IDLE_SHARE times the duration of the
 fault-free phase. The result is clamped between IDLE_S and IDLE_S_MAX seconds.
 """
-Load = Generator | PoolLoad
+LoadSource = LoadGenerator | PoolLoad
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,15 +91,15 @@ class TrialPlan:
 
     scenario: Scenario
     seed: int
-    running: Running
+    running: RunningTarget
     folder: Path
-    progress: Progress
+    progress: ProgressCallback
     facts: Mapping[str, Any] = field(default_factory=dict)
     is_probe: bool = False
     pool: WorkerPool | None = None
     limiter: CpuLimiter | None = None
     workload: WorkloadFile | None = None
-    setups: list[Setup] = field(default_factory=list)
+    setups: list[SetupResult] = field(default_factory=list)
 
     @property
     def has_lost_a_worker(self) -> bool:
@@ -106,50 +111,52 @@ async def run_trial(plan: TrialPlan) -> None:
     """Create the customers, run the load and the faults, and read back the stored
     orders. All samples are written to `plan.folder`.
     """
-    session = Session(
+    session = LoadSession(
         plan.running, plan.scenario, plan.folder, plan.progress, plan.workload
     )
     async with plan.running.around_trial(plan.scenario), session.connected():
         try:
-            await _measure(plan, session)
+            await _measure_trial(plan, session)
         except asyncio.CancelledError:
             is_kept = not plan.is_probe and not plan.has_lost_a_worker
-            if is_kept and (plan.folder / STARTED).exists():
-                await _last_look(session)
+            if is_kept and (plan.folder / STARTED_FILE).exists():
+                await _audit_after_interrupt(session)
             raise
 
 
 async def check_workload(plan: TrialPlan) -> None:
     """Run the workload's setup and each of its operations once, without any load."""
-    session = Session(
+    session = LoadSession(
         plan.running, plan.scenario, plan.folder, plan.progress, plan.workload
     )
     async with session.connected():
         await session.adapter.setup(plan.scenario.customers, plan.progress)
 
 
-async def _set_up(plan: TrialPlan, adapter: Adapter) -> tuple[Setup, Sequence[Visit]]:
+async def _set_up_workload(
+    plan: TrialPlan, adapter: Adapter
+) -> tuple[SetupResult, Sequence[Visit]]:
     """Run the workload's setup, and return its result and the trial's sessions."""
     earlier = next(iter(plan.setups), None)
     setup = await adapter.setup(plan.scenario.customers, plan.progress, earlier)
     plan.setups[:] = [setup]
-    visits = schedule(plan.scenario, plan.seed, setup.choices)
-    await adapter.announce(visits, plan.progress)
-    return setup, visits
+    sessions = make_schedule(plan.scenario, plan.seed, setup.item_count)
+    await adapter.announce(sessions, plan.progress)
+    return setup, sessions
 
 
-async def _measure(plan: TrialPlan, session: Session) -> None:
+async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
     adapter, folder = session.adapter, plan.folder
-    setup, visits = await _set_up(plan, adapter)
-    load = await _load_of(plan, adapter, visits, setup)
+    setup, sessions = await _set_up_workload(plan, adapter)
+    load = await _make_load_source(plan, adapter, sessions, setup)
     try:
         plan.progress(f"provisioning {plan.scenario.customers} customers")
         began_s = monotonic()
         provisioning = await load.provision(plan.progress)
         provisioning["provisioning_s"] = monotonic() - began_s
         if not plan.is_probe:
-            provisioning |= await _cpu_without_load(session, visits)
-        known = {
+            provisioning |= await _cpu_without_load(session, sessions)
+        initial_facts = {
             **plan.facts,
             "seed": plan.seed,
             "designs": list(setup.items),
@@ -157,16 +164,18 @@ async def _measure(plan: TrialPlan, session: Session) -> None:
             "reads": adapter.reads,
         }
         if plan.running.distances is not None:
-            known["links"] = plan.running.distances.method
-        write_json(folder / STARTED, known)
+            initial_facts["links"] = plan.running.distances.method
+        write_json(folder / STARTED_FILE, initial_facts)
         if plan.running.distances is not None:
             plan.progress("applying the delays between sites")
-            plan.running.distances.spread()
+            plan.running.distances.enable_delays()
             await asyncio.sleep(SETTLE_S)
-        _silence(plan)  # Only silence during the load matters.
-        with await _limits(plan, session):
-            report, given_up_s = await _under_load(plan, session, visits, load)
-        silence = _silence(plan)
+        _host_silence(plan)  # Only silence during the load matters.
+        with await _cpu_limits(plan, session):
+            report, given_up_s = await _run_load_and_faults(
+                plan, session, sessions, load
+            )
+        silence = _host_silence(plan)
     finally:
         await load.finish()
     audit_error: str | None = "a probe is not audited"
@@ -174,9 +183,9 @@ async def _measure(plan: TrialPlan, session: Session) -> None:
         plan.progress(f"reading the {plan.scenario.workload.plural} back")
         audit_error = await _store_audit(session)
     start_ns = session.clock.start_ns
-    observations = LineWriter(folder / OBSERVATIONS)
+    observations = LineWriter(folder / OBSERVATIONS_FILE)
     for line in [*adapter.observations(), *report.observations]:
-        observations.line(_since(start_ns, line))
+        observations.line(_relative_to_start(start_ns, line))
     observations.close()
     facts = {
         "started_at": session.clock.wall_s,
@@ -185,47 +194,49 @@ async def _measure(plan: TrialPlan, session: Session) -> None:
         "given_up_s": given_up_s,
         **silence,
     }
-    whole = {**known, "audit_error": audit_error, **report.facts, **facts}
-    write_json(folder / WHOLE, whole)
+    final_facts = {**initial_facts, "audit_error": audit_error, **report.facts, **facts}
+    write_json(folder / TRIAL_FILE, final_facts)
 
 
 async def _cpu_without_load(
-    session: Session, visits: Sequence[Visit]
+    session: LoadSession, sessions: Sequence[Visit]
 ) -> dict[str, float]:
     """Measure the target's idle CPU use, and the CPU time of the main read."""
-    if (control := session.control()) is None:
+    if (control := session.open_control()) is None:
         return {}
     session.progress("measuring idle CPU")
     idle_s = min(IDLE_SHARE * session.scenario.phases.baseline_s, IDLE_S_MAX)
-    idle = await idle_cores(control, max(IDLE_S, idle_s))
+    idle = await measure_idle_cores(control, max(IDLE_S, idle_s))
     read = session.scenario.workload.main_read
-    read_ms = await shelf_cpu_ms(session.adapter, control, visits, idle, read)
-    found = {IDLE_CORES: idle, SHELF_CPU_MS: read_ms}
-    return {name: value for name, value in found.items() if value is not None}
+    read_ms = await measure_read_cpu_ms(session.adapter, control, sessions, idle, read)
+    measurements = {IDLE_CORES_KEY: idle, READ_CPU_MS_KEY: read_ms}
+    return {name: value for name, value in measurements.items() if value is not None}
 
 
-async def _limits(plan: TrialPlan, session: Session) -> AbstractContextManager[None]:
+async def _cpu_limits(
+    plan: TrialPlan, session: LoadSession
+) -> AbstractContextManager[None]:
     """Return the context in which the servers are held to their CPU allowance."""
-    if plan.limiter is None or (control := session.control()) is None:
+    if plan.limiter is None or (control := session.open_control()) is None:
         return nullcontext()
-    return plan.limiter.limited({c.name: c.pids for c in await control.components()})
+    return plan.limiter.limiting({c.name: c.pids for c in await control.components()})
 
 
-def _silence(plan: TrialPlan) -> dict[str, float]:
+def _host_silence(plan: TrialPlan) -> dict[str, float]:
     """On a cluster, return the longest time for which a host has not answered since the
     last call. An outage of a host is not the target's fault, and invalidates a trial.
     """
     actors = plan.pool.actors if plan.pool is not None else None
     if actors is None or plan.running.equipment.cluster is None:
         return {}
-    return {HOST_SILENCE_S: actors.take_silence_s()}
+    return {HOST_SILENCE_KEY: actors.take_silence_s()}
 
 
-async def _load_of(
-    plan: TrialPlan, adapter: Adapter, visits: Sequence[Visit], setup: Setup
-) -> Load:
+async def _make_load_source(
+    plan: TrialPlan, adapter: Adapter, sessions: Sequence[Visit], setup: SetupResult
+) -> LoadSource:
     if plan.pool is None:
-        return Generator(plan.scenario, adapter, visits)
+        return LoadGenerator(plan.scenario, adapter, sessions)
     files = client_files(plan.running.folder)
     descriptor, distances = plan.running.descriptor, plan.running.distances
     scenario = commands.without_commands(plan.scenario)
@@ -233,36 +244,41 @@ async def _load_of(
     share = Assignment(
         scenario,
         plan.seed,
-        setup.choices,
+        setup.item_count,
         descriptor,
         files,
         setup=setup,
         workload=source,
     )
     if distances is not None:
-        places = range(len(distances.sites))
-        entrances = [await distances.entrances(descriptor, site) for site in places]
-        share = replace(share, entrances=entrances)
+        site_numbers = range(len(distances.sites))
+        site_descriptors = [
+            await distances.descriptor_for_site(descriptor, site)
+            for site in site_numbers
+        ]
+        share = replace(share, entrances=site_descriptors)
     return PoolLoad(plan.pool, share, adapter)
 
 
-async def _under_load(
-    plan: TrialPlan, session: Session, visits: Sequence[Visit], load: Load
+async def _run_load_and_faults(
+    plan: TrialPlan, session: LoadSession, sessions: Sequence[Visit], load: LoadSource
 ) -> tuple[LoadReport, float | None]:
     """Run the load, inject the faults and sample resource use, all concurrently. Return
     the load's report, and the time at which the load was stopped early for missing the
     SLO (None if it was not).
     """
     scenario = plan.scenario
-    async with session.recording(load.start_delay_s, COMPONENTS):
-        faults, meter = FaultSchedule(session), session.control()
-        history, lag = session.writers[HISTORY], session.writers[LAG]
-        if isinstance(load, Generator):
+    async with session.recording(load.start_delay_s, COMPONENTS_FILE):
+        faults, meter = FaultSchedule(session), session.open_control()
+        history, lag = session.writers[HISTORY_FILE], session.writers[LAG_FILE]
+        if isinstance(load, LoadGenerator):
             session.waiting = load.waiting
-        watchers: list[asyncio.Task[Any]] = [asyncio.create_task(_show(session, load))]
+        watchers: list[asyncio.Task[Any]] = [
+            asyncio.create_task(_show_progress(session, load))
+        ]
         late: asyncio.Task[float] | None = None
         if plan.is_probe:
-            late = asyncio.create_task(_give_up(session, load, visits))
+            late = asyncio.create_task(_stop_when_slo_missed(session, load, sessions))
             watchers.append(late)
         try:
             async with asyncio.TaskGroup() as group:
@@ -271,18 +287,20 @@ async def _under_load(
                     faults.run(scenario.faults, scenario.phases, plan.seed)
                 )
                 if meter is not None:
-                    metering = group.create_task(_meter(session, meter))
+                    metering = group.create_task(
+                        _sample_resources_periodically(session, meter)
+                    )
                 await asyncio.wait({work})
                 given_up_s = late.result() if late and late.done() else None
                 if meter is not None and given_up_s is not None:
                     # The load was stopped early, so stop sampling resource use too.
                     metering.cancel()
-                await faults.mend()
+                await faults.heal_all()
         except BaseExceptionGroup as problems:
-            await _undo_remaining(plan, faults)
+            await _undo_remaining_faults(plan, faults)
             raise problems.exceptions[0] from None
         except asyncio.CancelledError:
-            await _undo_remaining(plan, faults)
+            await _undo_remaining_faults(plan, faults)
             raise
         finally:
             faults.close()
@@ -292,15 +310,15 @@ async def _under_load(
     return work.result(), given_up_s
 
 
-async def _undo_remaining(plan: TrialPlan, faults: FaultSchedule) -> None:
+async def _undo_remaining_faults(plan: TrialPlan, faults: FaultSchedule) -> None:
     """Undo the faults of a trial that ends early, because the target may outlive it."""
     with suppress(BenchError, TimeoutError):
         async with asyncio.timeout(CLEANUP_TIMEOUT_S):
             if not plan.has_lost_a_worker:
-                await faults.mend()
+                await faults.heal_all()
 
 
-async def _last_look(session: Session) -> None:
+async def _audit_after_interrupt(session: LoadSession) -> None:
     """Read back the stored orders after Ctrl-C, so that lost orders are still detected.
     A second Ctrl-C cancels the read.
     """
@@ -313,21 +331,21 @@ async def _last_look(session: Session) -> None:
             await _store_audit(session)
 
 
-async def _store_audit(session: Session) -> str | None:
+async def _store_audit(session: LoadSession) -> str | None:
     """Read back the target's orders and save them. Return the error text on failure."""
     if not session.scenario.workload.audited:
         return NO_READ_BACK
-    if any(line["event"] == HEAL_FAILED for line in session.happened):
+    if any(line["event"] == HEAL_FAILED for line in session.events):
         return "the fault was not healed"
     try:
         audit = await session.audit()
     except (BenchError, OSError) as error:
         return str(error)
-    write_json(session.folder / AUDIT, audit_json(audit))
+    write_json(session.folder / AUDIT_FILE, audit_json(audit))
     return None
 
 
-def _since(start_ns: int, line: dict[str, Any]) -> dict[str, Any]:
+def _relative_to_start(start_ns: int, line: dict[str, Any]) -> dict[str, Any]:
     """Convert times of the monotonic clock to times since the start of the load."""
     return {
         name: value - start_ns if name.endswith("_ns") else value
@@ -335,21 +353,23 @@ def _since(start_ns: int, line: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-async def _show(session: Session, load: Load) -> None:
+async def _show_progress(session: LoadSession, load: LoadSource) -> None:
     """Update the terminal's status line and the live web page once a second."""
     phases = session.scenario.phases
     while True:
         now_s = max(0.0, session.now_s)
-        phase = phases.of(now_s) if now_s < phases.load_s else "draining"
+        phase = phases.phase_at(now_s) if now_s < phases.load_s else "draining"
         session.progress(
             f"{phase.replace('_', ' ')} {now_s:.0f}/{phases.load_s:.0f} s, "
             f"{load.counts.done} done, {load.counts.unserved} unserved"
         )
-        session.show()
-        await asyncio.sleep(PERIOD_S)
+        session.update_live_files()
+        await asyncio.sleep(SAMPLE_INTERVAL_S)
 
 
-async def _give_up(session: Session, load: Load, visits: Sequence[Visit]) -> float:
+async def _stop_when_slo_missed(
+    session: LoadSession, load: LoadSource, sessions: Sequence[Visit]
+) -> float:
     """Stop the load once the SLO can no longer be met, and return the time of the stop.
 
     For example, a p99 SLO allows 1 % of the orders to be late. The load stops when more
@@ -359,13 +379,13 @@ async def _give_up(session: Session, load: Load, visits: Sequence[Visit]) -> flo
     scenario = session.scenario
     planned = sum(
         step.operation in scenario.workload.counted
-        for visit in visits
+        for visit in sessions
         if visit.start_s >= scenario.phases.warmup_s
         for step in visit.steps
     )
     late_max = (1 - scenario.objective.order_quantile) * planned
     while True:
-        await asyncio.sleep(LATE_PERIOD_S)
+        await asyncio.sleep(SLO_CHECK_INTERVAL_S)
         if load.counts.late > late_max:
             break
     load.stop_arrivals()
@@ -375,7 +395,9 @@ async def _give_up(session: Session, load: Load, visits: Sequence[Visit]) -> flo
 # Resource use
 
 
-async def _meter(session: Session, control: Control) -> None:
+async def _sample_resources_periodically(
+    session: LoadSession, control: Control
+) -> None:
     """Sample the target's resource use every second, and also at the exact start and
     end of the baseline (the measured phase before any fault).
     """
@@ -391,26 +413,26 @@ async def _meter(session: Session, control: Control) -> None:
     for at_s in sorted({*marks, *seconds}):
         await session.clock.sleep_until(int(at_s * NS_PER_S))
         try:
-            line = await sample(control)
+            line = await sample_resources(control)
         except ControlError as error:  # record the gap in the samples
-            line = {"components": [], "error": str(error), "machine": machine_use()}
+            line = {"components": [], "error": str(error), "machine": machine_cpu_use()}
         line["at_ns"] = session.clock.now_ns()
-        session.writers[COMPONENTS].line({"label": marks.get(at_s, ""), **line})
+        session.writers[COMPONENTS_FILE].line({"label": marks.get(at_s, ""), **line})
 
 
-async def idle_cores(control: Control, seconds: float) -> float | None:
+async def measure_idle_cores(control: Control, seconds: float) -> float | None:
     """Measure how many CPU cores the whole target uses without load. Return None if the
     target's process supervisor does not respond.
     """
     try:
-        before, began = await _cpu_s(control), monotonic()
+        before, start_s = await _total_cpu_s(control), monotonic()
         await asyncio.sleep(seconds)
-        return max(0.0, await _cpu_s(control) - before) / (monotonic() - began)
+        return max(0.0, await _total_cpu_s(control) - before) / (monotonic() - start_s)
     except ControlError:
         return None
 
 
-async def shelf_cpu_ms(
+async def measure_read_cpu_ms(
     adapter: Adapter,
     control: Control,
     plan: Sequence[Visit],
@@ -422,32 +444,35 @@ async def shelf_cpu_ms(
     `idle` is the number of cores that the target uses without load. Returns None if
     `plan` does not contain the operation, or if it fails.
     """
-    found = [
+    reads = [
         Operation(session, position, step, None, attempt=1)
         for session in plan[:100]
         for position, step in enumerate(session.steps)
         if step.operation == read
     ]
-    if not found:
+    if not reads:
         return None
     if idle is None:
-        idle = await idle_cores(control, IDLE_S) or 0.0
+        idle = await measure_idle_cores(control, IDLE_S) or 0.0
     try:
-        between, middle = await _cpu_s(control), monotonic()
-        until = middle + LOOKING_S
-        looks = await asyncio.gather(
-            *(_look(adapter, found[n % len(found)], until) for n in range(LOOKERS))
+        between, middle = await _total_cpu_s(control), monotonic()
+        until = middle + READ_MEASUREMENT_S
+        read_counts = await asyncio.gather(
+            *(
+                _repeat_read(adapter, reads[n % len(reads)], until)
+                for n in range(CONCURRENT_READERS)
+            )
         )
-        after, end = await _cpu_s(control), monotonic()
+        after, end = await _total_cpu_s(control), monotonic()
     except ControlError:
         return None
-    if not all(looks):
+    if not all(read_counts):
         return None
     idle_s = idle * (end - middle)
-    return max(0.0, after - between - idle_s) / sum(looks) * 1000
+    return max(0.0, after - between - idle_s) / sum(read_counts) * 1000
 
 
-async def _look(adapter: Adapter, operation: Operation, until: float) -> int:
+async def _repeat_read(adapter: Adapter, operation: Operation, until: float) -> int:
     """Repeat a read until the monotonic time `until`. Return the number
     of reads, or 0 if one failed.
     """
@@ -464,5 +489,5 @@ async def _look(adapter: Adapter, operation: Operation, until: float) -> int:
     return count
 
 
-async def _cpu_s(control: Control) -> float:
+async def _total_cpu_s(control: Control) -> float:
     return sum(c.cpu_seconds for c in await control.components())

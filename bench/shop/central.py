@@ -28,15 +28,19 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from chandlery.bench.clients.failover import RECONNECT_TIMEOUT_S
-from chandlery.bench.clients.http import Reply, RequestFailed
+from chandlery.bench.clients.http import JsonResponse, RequestFailed
 from chandlery.bench.clients.interface import (
-    Answer,
-    Progress,
+    AttemptResult,
+    ProgressCallback,
     RequestError,
-    Setup,
+    SetupResult,
     Shard,
 )
-from chandlery.bench.clients.nodes import RETURNS_MAX, STILL_S, CatchUp
+from chandlery.bench.clients.nodes import (
+    BUSY_RETRIES_MAX,
+    STALL_TIMEOUT_S,
+    CatchUpDeadline,
+)
 from chandlery.bench.clients.service import ServiceClient
 from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.definition import read, write
@@ -46,68 +50,68 @@ from chandlery.bench.harness.service import (
     ServiceWorkloadAdapter,
 )
 from chandlery.bench.results.descriptor import Descriptor
-from chandlery.bench.results.samples import Audit, OrderFact, Outcome, Witness
+from chandlery.bench.results.samples import Audit, Outcome, ReplicaState, StoredOrder
 from chandlery.bench.shop.data import (
     Design,
     check_same_catalogue,
-    sealed_address,
-    setup_of,
+    fake_encrypted_address,
+    setup_result,
 )
 from chandlery.bench.workload.schedule import Session
-from chandlery.common.dns import TIMEOUT_S, resolve
-from chandlery.common.documents import Unreadable, read_json
-from chandlery.common.processes.placement import ACCESS_HEADER
+from chandlery.common.dns import QUERY_TIMEOUT_S, resolve
+from chandlery.common.documents import UnreadableInputError, read_json
+from chandlery.common.processes.placement import ACCESS_KEY_HEADER
 
-PROVISION_PAGE = 1_000  # Number of accounts to create or sign in with one request.
-RENEWED_AFTER_S = 6 * 3600.0
-RETRY_S = 60.0
+PROVISION_PAGE_SIZE = 1_000  # Number of accounts to create or sign in with one request.
+LOGIN_RENEWAL_S = 6 * 3600.0
+RENEWAL_RETRY_S = 60.0
 
-Ask = Callable[[dict[str, Any]], Awaitable[Any]]
-CATCH_UP_S = STILL_S
+ProvisionRequest = Callable[[dict[str, Any]], Awaitable[Any]]
+CATCH_UP_S = STALL_TIMEOUT_S
 ADMIN_TIMEOUT_S = 30.0
 """Seconds before an admin request moves on to another app server, if one is left."""
 PAUSE_S = 0.5
-AUDIT_PAGE = 5_000
+AUDIT_PAGE_SIZE = 5_000
 # Seconds to wait for a cached catalogue to expire; the shop caches it for at most 2 s.
 CATALOGUE_AGE_S = 2.5
-SIGNED_OUT = "not_signed_in"
+SIGNED_OUT_REASON = "not_signed_in"
 # Error reasons that guarantee that the refused request had no effect, so it may be
 # resent. They say nothing about earlier attempts at the same operation.
-NOTHING_DONE = {"overloaded", "database_unavailable", "too_many_attempts"}
+NO_EFFECT_REASONS = {"overloaded", "database_unavailable", "too_many_attempts"}
 # Statuses with which a proxy reports that its backend did not answer properly. The
 # request may still have had an effect.
 GATEWAY_STATUSES = {502, 504}
-SHED = "overloaded"
+OVERLOADED_REASON = "overloaded"
 
 
 class StaleCatalogue(BenchError):
     """The shop served an old catalogue, because it reaches no primary database."""
 
 
-class SignedIn:
+class CustomerLogins:
     """The signed-in customers, by number, with their authorization headers.
 
     Login sessions last 12 hours, but a scenario may last a day, so they are renewed in
     the background every 6 hours. A customer who is signed out earlier signs in again.
     """
 
-    def __init__(self, ask: Ask) -> None:
-        self._ask = ask
+    def __init__(self, ask: ProvisionRequest) -> None:
+        self._request_accounts = ask
         self._prefix = f"shopper-{secrets.token_hex(4)}-"
         self._headers: list[Mapping[str, str]] = []
-        self._renewing = asyncio.Lock()
-        self._keeping: asyncio.Task[None] | None = None
-        self.numbers: dict[str, int] = {}
+        self._renewal_lock = asyncio.Lock()
+        self._renewal_task: asyncio.Task[None] | None = None
+        self.customer_by_account: dict[str, int] = {}
         """Maps the shop's account id to the benchmark's customer number."""
 
-    async def create(self, customers: int, progress: Progress) -> None:
+    async def create(self, customers: int, progress: ProgressCallback) -> None:
         """Make accounts with a delivery address, and keep them signed in."""
-        for first in range(0, customers, PROVISION_PAGE):
-            count = min(PROVISION_PAGE, customers - first)
-            address = "0x" + sealed_address(first, 0).hex()
+        for first in range(0, customers, PROVISION_PAGE_SIZE):
+            count = min(PROVISION_PAGE_SIZE, customers - first)
+            address = "0x" + fake_encrypted_address(first, 0).hex()
             await self._sign_in(first, count, delivery=address)
             progress(f"provisioned {len(self._headers)} of {customers} accounts")
-        self._keeping = asyncio.create_task(self._keep())
+        self._renewal_task = asyncio.create_task(self._renew_periodically())
 
     def headers(self, customer: int) -> Mapping[str, str]:
         """Return the authorization headers for this customer's requests."""
@@ -120,42 +124,42 @@ class SignedIn:
         Accounts are signed in by batch, so the rest of the customer's batch is signed
         in again too. Raises BenchError if the shop refuses.
         """
-        async with self._renewing:
+        async with self._renewal_lock:
             # Skip the sign-in if another task has already replaced the rejected
             # authorization headers.
             if self._headers[customer] is refused:
-                await self._renew_page(customer - customer % PROVISION_PAGE)
+                await self._renew_page(customer - customer % PROVISION_PAGE_SIZE)
 
     async def close(self) -> None:
         """Stop renewing the login sessions."""
-        if self._keeping is not None:
-            self._keeping.cancel()
+        if self._renewal_task is not None:
+            self._renewal_task.cancel()
             with suppress(asyncio.CancelledError):
-                await self._keeping
+                await self._renewal_task
 
-    async def _keep(self) -> None:
-        wait_s = RENEWED_AFTER_S
+    async def _renew_periodically(self) -> None:
+        wait_s = LOGIN_RENEWAL_S
         while True:
             await asyncio.sleep(wait_s)
-            wait_s = RENEWED_AFTER_S
+            wait_s = LOGIN_RENEWAL_S
             try:
-                async with self._renewing:
-                    for first in range(0, len(self._headers), PROVISION_PAGE):
+                async with self._renewal_lock:
+                    for first in range(0, len(self._headers), PROVISION_PAGE_SIZE):
                         await self._renew_page(first)
             except BenchError:
                 # Retry soon, because a component of the shop may be down only briefly.
-                wait_s = RETRY_S
+                wait_s = RENEWAL_RETRY_S
 
     async def _renew_page(self, first: int) -> None:
-        await self._sign_in(first, min(PROVISION_PAGE, len(self._headers) - first))
+        await self._sign_in(first, min(PROVISION_PAGE_SIZE, len(self._headers) - first))
 
     async def _sign_in(self, first: int, count: int, **fields: str) -> None:
         """Sign in `count` customers, starting with customer number `first`. Accounts
         that do not exist yet are created.
         """
         body = {"prefix": f"{self._prefix}{first}-", "count": count, **fields}
-        accounts = (await self._ask(body))["accounts"]
-        self.numbers.update(
+        accounts = (await self._request_accounts(body))["accounts"]
+        self.customer_by_account.update(
             {account["account"]: first + n for n, account in enumerate(accounts)}
         )
         self._headers[first : first + count] = [
@@ -164,12 +168,12 @@ class SignedIn:
 
 
 @dataclass(slots=True)
-class _Known:
+class _CachedAddress:
     address: str
     until_s: float
 
 
-class Names:
+class EdgeResolver:
     """A DNS resolver that finds each region's nearest edge server, as a browser would.
 
     Each customer queries from an address in the network of the customer's region. Every
@@ -180,11 +184,11 @@ class Names:
 
     def __init__(self, dns: dict[str, Any], port: int) -> None:
         self._name = str(dns["name"])
-        self._servers = [_host_port(server) for server in dns["name_servers"]]
+        self._servers = [_split_host_port(server) for server in dns["name_servers"]]
         networks = sorted(dns["networks"])
         # Each region queries from the first host address of its network.
         self._sources = [str(ipaddress.ip_network(net)[1]) for net in networks]
-        self._known: list[_Known | None] = [None] * len(networks)
+        self._cache: list[_CachedAddress | None] = [None] * len(networks)
         self._locks = [asyncio.Lock() for _ in networks]
         self._port = port
 
@@ -195,40 +199,42 @@ class Names:
 
     async def address(self, region: int) -> str | None:
         """Return the address to which the shop's name resolves in a region."""
-        known = self._known[region]
-        if known is None or time.monotonic() >= known.until_s:
+        cached = self._cache[region]
+        if cached is None or time.monotonic() >= cached.until_s:
             async with self._locks[region]:
-                known = self._known[region]
-                if known is None or time.monotonic() >= known.until_s:
-                    known = await self._ask(region) or known
-                    self._known[region] = known
-        return None if known is None else known.address
+                cached = self._cache[region]
+                if cached is None or time.monotonic() >= cached.until_s:
+                    cached = await self._query_name_servers(region) or cached
+                    self._cache[region] = cached
+        return None if cached is None else cached.address
 
-    async def _ask(self, region: int) -> _Known | None:
+    async def _query_name_servers(self, region: int) -> _CachedAddress | None:
         source = self._sources[region]
         for server in list(self._servers):
-            if answers := await resolve(self._name, [server], source, TIMEOUT_S):
-                return _Known(answers[0].address, time.monotonic() + answers[0].ttl_s)
+            if answers := await resolve(self._name, [server], source, QUERY_TIMEOUT_S):
+                return _CachedAddress(
+                    answers[0].address, time.monotonic() + answers[0].ttl_s
+                )
             # Ask this server last from now on, or it would delay every lookup.
             self._servers.remove(server)
             self._servers.append(server)
         return None
 
 
-def _host_port(text: str) -> tuple[str, int]:
+def _split_host_port(text: str) -> tuple[str, int]:
     host, _, port = text.rpartition(":")
     return host, int(port)
 
 
-AskCopies = Callable[[], Awaitable[Any]]
+ReplicaQuery = Callable[[], Awaitable[Any]]
 
 
-async def read_copies(
-    ask: AskCopies,
+async def read_replica_states(
+    ask: ReplicaQuery,
     names: Sequence[str],
     catch_up_s: float = CATCH_UP_S,
     is_rejoining: Callable[[str], Awaitable[bool]] | None = None,
-) -> tuple[Witness, ...]:
+) -> tuple[ReplicaState, ...]:
     """Return the state of every database replica. For a replica that is stale or
     unreachable, the entry holds the reason instead.
 
@@ -238,58 +244,68 @@ async def read_copies(
     A replica that is being rewound or cloned reports no position, so it counts as
     making progress while `is_rejoining(name)` is true.
     """
-    wait = CatchUp(catch_up_s)
-    wanted: int | None = None
+    wait = CatchUpDeadline(catch_up_s)
+    required_position: int | None = None
     while (body := await ask()) is not None and body["copies"]:
         if body["primary"] is not None:
             # A former primary may have reported WAL that no other node will ever have.
             position = int(body["primary"]["position"])
-            wanted = position if wanted is None else min(wanted, position)
-        found = []
+            required_position = (
+                position
+                if required_position is None
+                else min(required_position, position)
+            )
+        states = []
         for number, copy in enumerate(body["copies"]):
             name = names[number] if number < len(names) else f"replica {number + 1}"
-            found.append(_witness(name, copy, wanted))
-            if copy is not None and found[-1].orders < 0:
-                wait.note(number, int(copy["position"]))
+            states.append(_replica_state(name, copy, required_position))
+            if copy is not None and states[-1].orders < 0:
+                wait.record_position(number, int(copy["position"]))
             elif copy is None and is_rejoining and await is_rejoining(name):
                 wait.extend()
-        agree = len({(one.orders, one.digest) for one in found}) == 1
-        if (agree and found[0].orders >= 0) or wait.is_over:
-            return tuple(found)
+        agree = len({(one.orders, one.digest) for one in states}) == 1
+        if (agree and states[0].orders >= 0) or wait.has_expired:
+            return tuple(states)
         await asyncio.sleep(PAUSE_S)
     return ()
 
 
-def _witness(name: str, copy: dict[str, Any] | None, wanted: int | None) -> Witness:
+def _replica_state(
+    name: str, copy: dict[str, Any] | None, required_position: int | None
+) -> ReplicaState:
     """Return a replica's order count and digest, for comparison with other replicas.
     The log position is left out, because PostgreSQL's internal writes advance it too.
     """
     if copy is None:
         problem = "does not answer"
-    elif wanted is None:
+    elif required_position is None:
         problem = "has no primary to be compared with"
-    elif int(copy["position"]) < wanted:
-        problem = f"is behind, at WAL position {copy['position']} of {wanted}"
+    elif int(copy["position"]) < required_position:
+        problem = (
+            f"is behind, at WAL position {copy['position']} of {required_position}"
+        )
     else:
-        return Witness(name, copy["orders"], "the end of the log", str(copy["digest"]))
-    return Witness(name, -1, problem, "")
+        return ReplicaState(
+            name, copy["orders"], "the end of the log", str(copy["digest"])
+        )
+    return ReplicaState(name, -1, problem, "")
 
 
 class ShopOnServers(ServiceWorkload):
     """The shop's operations, as requests to its HTTP API."""
 
-    def __init__(self, shoppers: SignedIn) -> None:
-        self.shoppers = shoppers
+    def __init__(self, shoppers: CustomerLogins) -> None:
+        self.logins = shoppers
         self.designs: list[Design] = []
 
     @read
     async def browse(self, user: ServiceUser) -> None:
         """Read the whole catalogue, without decoding it."""
         send = partial(user.send, "GET", "/api/catalogue", expected_key=b'"skus"')
-        await _served(send, is_write=False)
+        await _successful_body(send, is_write=False)
 
     @write
-    async def place_order(self, user: ServiceUser) -> Answer:
+    async def place_order(self, user: ServiceUser) -> AttemptResult:
         """Order and pay with one request."""
         step = user.operation.step
         design = self.designs[step.design]
@@ -304,62 +320,70 @@ class ShopOnServers(ServiceWorkload):
             "maximum_price": str(design.price),
             "payment": str(design.price * step.quantity),
         }
-        order = await self._signed_in(user, "POST", "/api/orders", purchase)
-        return Answer(Outcome.OK, order=str(order["id"]), amount=int(order["total"]))
+        order = await self._signed_in_request(user, "POST", "/api/orders", purchase)
+        return AttemptResult(
+            Outcome.OK, order=str(order["id"]), amount=int(order["total"])
+        )
 
     @read
     async def track(self, user: ServiceUser) -> None:
         """Read the order that the session has placed."""
-        await self._signed_in(user, "GET", f"/api/orders/{user.operation.order}")
+        await self._signed_in_request(
+            user, "GET", f"/api/orders/{user.operation.order}"
+        )
 
     @read
     async def read_profile(self, user: ServiceUser) -> None:
         """Read the customer's delivery address."""
-        await self._signed_in(user, "GET", "/api/profile")
+        await self._signed_in_request(user, "GET", "/api/profile")
 
     @write(audit=False)
     async def change_address(self, user: ServiceUser) -> None:
         """Store a new delivery address."""
         operation = user.operation
-        delivery = sealed_address(operation.session.number, operation.position + 1)
+        delivery = fake_encrypted_address(
+            operation.session.number, operation.position + 1
+        )
         body = {"delivery": "0x" + delivery.hex()}
-        await self._signed_in(user, "PUT", "/api/profile/delivery", body)
+        await self._signed_in_request(user, "PUT", "/api/profile/delivery", body)
 
-    def _signed_in(
+    def _signed_in_request(
         self, user: ServiceUser, method: str, path: str, body: object = None
     ) -> Awaitable[Any]:
         send = partial(self._send_as, user, method, path, body)
-        return _served(send, is_write=body is not None)
+        return _successful_body(send, is_write=body is not None)
 
     async def _send_as(
         self, user: ServiceUser, method: str, path: str, body: object
-    ) -> Reply:
+    ) -> JsonResponse:
         """Send a customer's request, and sign in again if the shop asks for that."""
         customer = user.operation.session.customer
-        me = self.shoppers.headers(customer)
-        reply = await user.send(method, path, body, me)
-        if reply.status != 401 or reply.reason != SIGNED_OUT:
+        auth_headers = self.logins.headers(customer)
+        reply = await user.send(method, path, body, auth_headers)
+        if reply.status != 401 or reply.reason != SIGNED_OUT_REASON:
             return reply
         try:
-            await self.shoppers.renew(customer, me)
+            await self.logins.renew(customer, auth_headers)
         except BenchError:
             return reply
-        return await user.send(method, path, body, self.shoppers.headers(customer))
+        return await user.send(method, path, body, self.logins.headers(customer))
 
 
-async def _served(send: Callable[[], Awaitable[Reply]], is_write: bool) -> Any:
+async def _successful_body(
+    send: Callable[[], Awaitable[JsonResponse]], is_write: bool
+) -> Any:
     """Return the body of a successful response, or raise RequestError. A request that
     the shop sheds is sent again after its `Retry-After` delay.
     """
-    for _ in range(RETURNS_MAX):
+    for _ in range(BUSY_RETRIES_MAX):
         reply = await send()
-        if reply.retry_after_s is None or reply.reason != SHED:
+        if reply.retry_after_s is None or reply.reason != OVERLOADED_REASON:
             break
         # Add random jitter, so that clients do not all retry at the same moment.
         await asyncio.sleep(reply.retry_after_s * random.uniform(1, 2))
     if reply.status < 300 and reply.body is not None:
         return reply.body
-    raise RequestError(_refused(reply, is_write))
+    raise RequestError(_classify_error_response(reply, is_write))
 
 
 class CentralAdapter(ServiceWorkloadAdapter):
@@ -376,13 +400,13 @@ class CentralAdapter(ServiceWorkloadAdapter):
         client: str,
         asks_first: bool = False,
     ) -> None:
-        self._admin = _read_admin(folder)
-        self._shoppers = SignedIn(self._provision)
+        self._admin = _read_admin_file(folder)
+        self._logins = CustomerLogins(self._provision)
         service = ServiceClient(descriptor, client, self._admin["headers"], asks_first)
-        super().__init__(ShopOnServers(self._shoppers), service)
-        self._http, self._entrances = service.http, service.entrances
-        self._is_cached = descriptor.component_with(("cache",)) is not None
-        self._names = _names_of(self._admin, descriptor)
+        super().__init__(ShopOnServers(self._logins), service)
+        self._http, self._endpoints = service.http, service.endpoints
+        self._is_cached = descriptor.find_component_by_role(("cache",)) is not None
+        self._resolver = _make_resolver(self._admin, descriptor)
         self._databases = [
             component.name
             for component in descriptor.components
@@ -399,21 +423,21 @@ class CentralAdapter(ServiceWorkloadAdapter):
         await super().open()
         async for page in self._orders_after(0):
             self._orders_before = int(page[-1]["id"])
-        ledger = _body(await self._as_admin("GET", "/admin/ledger"))
+        ledger = _require_body(await self._admin_request("GET", "/admin/ledger"))
         self._escrow_before = int(ledger["escrow"])
 
     async def close(self) -> None:
         """Close connections."""
-        await self._shoppers.close()
+        await self._logins.close()
         await super().close()
 
     async def setup(
-        self, users: int, progress: Progress, earlier: Setup | None = None
-    ) -> Setup:
+        self, users: int, progress: ProgressCallback, earlier: SetupResult | None = None
+    ) -> SetupResult:
         """Read the catalogue."""
-        return setup_of(await self.catalogue())
+        return setup_result(await self.catalogue())
 
-    async def join(self, setup: Setup, shard: Shard) -> None:
+    async def join(self, setup: SetupResult, shard: Shard) -> None:
         """Read the catalogue in another load generator."""
         self.shard = shard
         check_same_catalogue(await self.catalogue(), setup)
@@ -429,32 +453,38 @@ class CentralAdapter(ServiceWorkloadAdapter):
             ),
             key=lambda design: (design.shape, design.size, design.scent),
         )
-        self._stock_before, _ = _stock(body)
+        self._stock_before, _ = _stock_totals(body)
         return self.workload.designs
 
     async def provision(
-        self, plan: Sequence[Session], customers: int, progress: Progress
+        self, plan: Sequence[Session], customers: int, progress: ProgressCallback
     ) -> dict[str, float]:
         """Create accounts with a delivery address, and sign them in."""
-        await self._shoppers.create(customers, progress)
-        self._accounts = self._shoppers.numbers
+        await self._logins.create(customers, progress)
+        self._accounts = self._logins.customer_by_account
         return {"accounts": float(customers)}
 
     async def _provision(self, accounts: dict[str, Any]) -> Any:
-        return _body(await self._as_admin("POST", "/admin/provision", accounts))
+        return _require_body(
+            await self._admin_request("POST", "/admin/provision", accounts)
+        )
 
-    async def home_of(self, customer: int) -> int:
+    async def preferred_endpoint(self, customer: int) -> int:
         """Return the index of the entrance that a customer prefers."""
-        urls, components = self._entrances.urls, self._entrances.components
-        home = self.client.home_of(customer)
-        if self._names is None:
+        urls, components = self._endpoints.urls, self._endpoints.components
+        home = self.client.preferred_endpoint(customer)
+        if self._resolver is None:
             return home
         hosts: dict[str, str] = self._admin["dns"].get("balancers") or {}
         if len(hosts) > 1:
-            address = await self._names.address(list(hosts).index(components[home]))
+            address = await self._resolver.address(list(hosts).index(components[home]))
             addresses = [hosts[name] for name in components]
             return addresses.index(address) if address in addresses else home
-        url = None if self.client.asks_first else await self._names.base_url(customer)
+        url = (
+            None
+            if self.client.prefers_first_endpoint
+            else await self._resolver.base_url(customer)
+        )
         return urls.index(url) if url in urls else home
 
     async def audit(self) -> Audit:
@@ -467,32 +497,34 @@ class CentralAdapter(ServiceWorkloadAdapter):
         # Wait for the replicas to agree before reading anything else. A primary that
         # resumes after a failover serves its old data until it steps down, and the
         # orders that it lacks would count as lost.
-        witnesses = await read_copies(
-            self._copies, self._databases, is_rejoining=self._is_rejoining
+        replica_states = await read_replica_states(
+            self._query_replicas, self._databases, is_rejoining=self._is_rejoining
         )
-        escrow = await self._escrow()
+        escrow = await self._escrow_balance()
         orders = [
-            self._fact(order)
+            self._stored_order(order)
             async for page in self._orders_after(self._orders_before)
             for order in page
         ]
-        stock, lowest = _stock(await self._settled_catalogue())
-        if await self._escrow() != escrow:
+        stock, lowest = _stock_totals(await self._settled_catalogue())
+        if await self._escrow_balance() != escrow:
             raise BenchError("the shop still commits orders after the load has ended")
         return Audit(
             tuple(orders),
             held=escrow - self._escrow_before,
             stock_taken=self._stock_before - stock,
             stock_lowest=lowest,
-            witnesses=witnesses,
+            witnesses=replica_states,
         )
 
-    async def _escrow(self) -> int:
-        return int(_body(await self._as_admin("GET", "/admin/ledger"))["escrow"])
+    async def _escrow_balance(self) -> int:
+        return int(
+            _require_body(await self._admin_request("GET", "/admin/ledger"))["escrow"]
+        )
 
-    async def _copies(self) -> Any:
-        reply = await self._as_admin("GET", "/admin/copies")
-        return None if reply.status == 404 else _body(reply)
+    async def _query_replicas(self) -> Any:
+        reply = await self._admin_request("GET", "/admin/copies")
+        return None if reply.status == 404 else _require_body(reply)
 
     async def _is_rejoining(self, database: str) -> bool:
         """Return whether a node's Patroni responds while its PostgreSQL is not up."""
@@ -501,7 +533,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
         try:
             async with asyncio.timeout(RECONNECT_TIMEOUT_S):
                 return (
-                    await self.client.checks.request("GET", f"{agent}/health")
+                    await self.client.health_http.request("GET", f"{agent}/health")
                 ).status == 503
         except (RequestFailed, TimeoutError):
             return False
@@ -510,8 +542,8 @@ class CentralAdapter(ServiceWorkloadAdapter):
         """Return the current catalogue. After a switchover, this waits until the app
         server has found the new primary.
         """
-        wait = CatchUp(CATCH_UP_S)
-        while not wait.is_over:
+        wait = CatchUpDeadline(CATCH_UP_S)
+        while not wait.has_expired:
             with suppress(StaleCatalogue):
                 return await self._settled_catalogue()
             await asyncio.sleep(PAUSE_S)
@@ -526,28 +558,28 @@ class CentralAdapter(ServiceWorkloadAdapter):
         if self._is_cached:
             await asyncio.sleep(CATALOGUE_AGE_S)
         just_now = {"X-Written": str(int(time.time() * 1000))}
-        urls = [f"{url}/api/catalogue" for url in self._entrances.urls]
-        reply = await self._entrances.attempt(
+        urls = [f"{url}/api/catalogue" for url in self._endpoints.urls]
+        reply = await self._endpoints.attempt(
             0, 1, lambda at: self._http.request("GET", urls[at], headers=just_now)
         )
         if "age" in map(str.lower, reply.headers):
             raise StaleCatalogue(
                 "the shop reports a stale stock: no primary answers yet"
             )
-        return _body(reply)
+        return _require_body(reply)
 
     async def _orders_after(self, number: int) -> AsyncIterator[list[dict[str, Any]]]:
         """Yield non-empty pages of the orders with ids above `number`, oldest first."""
         after: int | None = number
         while after is not None:
-            path = f"/admin/orders?after={after}&limit={AUDIT_PAGE}"
-            page = _body(await self._as_admin("GET", path))
+            path = f"/admin/orders?after={after}&limit={AUDIT_PAGE_SIZE}"
+            page = _require_body(await self._admin_request("GET", path))
             if page["orders"]:
                 yield page["orders"]
             after = page["next_after"]
 
-    def _fact(self, order: dict[str, Any]) -> OrderFact:
-        return OrderFact(
+    def _stored_order(self, order: dict[str, Any]) -> StoredOrder:
+        return StoredOrder(
             order=str(order["id"]),
             reference=str(order["reference"]).removeprefix("0x"),
             customer=self._accounts.get(str(order["buyer"]), -1),
@@ -556,7 +588,9 @@ class CentralAdapter(ServiceWorkloadAdapter):
             quantity=order["quantity"],
         )
 
-    async def _as_admin(self, method: str, path: str, body: object = None) -> Reply:
+    async def _admin_request(
+        self, method: str, path: str, body: object = None
+    ) -> JsonResponse:
         """Send an admin request to the first private address that responds."""
         headers = {"Authorization": f"Bearer {self._admin['token']}"}
         urls, broken = list(self._admin["urls"]), ""
@@ -576,44 +610,46 @@ class CentralAdapter(ServiceWorkloadAdapter):
         )
 
 
-def _refused(reply: Reply, is_write: bool) -> Answer:
+def _classify_error_response(reply: JsonResponse, is_write: bool) -> AttemptResult:
     """Classify an error response by whether the request may have had an effect, and
     whether it may be retried. The result describes this attempt only.
     """
     reason = reply.reason
     if reason == "outcome_unknown" or reply.status in GATEWAY_STATUSES:
         outcome = Outcome.UNKNOWN if is_write else Outcome.FAILED
-        return Answer(outcome, retryable=True, error=reason)
-    # A 503 whose reason is not in NOTHING_DONE comes from a load balancer without a
-    # healthy server. Such a request also had no effect, and may be retried.
-    again = reason in NOTHING_DONE or reply.status == 503
+        return AttemptResult(outcome, retryable=True, error=reason)
+    # A 503 whose reason is not in NO_EFFECT_REASONS comes from a load balancer without
+    # a healthy server. Such a request also had no effect, and may be retried.
+    is_retryable = reason in NO_EFFECT_REASONS or reply.status == 503
     # A success status without a valid body leaves the outcome unknown.
-    unclear = (reply.status >= 500 or reply.status < 300) and not again
+    unclear = (reply.status >= 500 or reply.status < 300) and not is_retryable
     outcome = Outcome.UNKNOWN if is_write and unclear else Outcome.FAILED
-    return Answer(outcome, retryable=again or unclear, error=reason)
+    return AttemptResult(outcome, retryable=is_retryable or unclear, error=reason)
 
 
-def _body(reply: Reply) -> Any:
+def _require_body(reply: JsonResponse) -> Any:
     if reply.status >= 300 or reply.body is None:
         raise BenchError(f"the shop refused: {reply.reason}")
     return reply.body
 
 
-def _stock(catalogue: dict[str, Any]) -> tuple[int, int]:
+def _stock_totals(catalogue: dict[str, Any]) -> tuple[int, int]:
     """Return the total stock and the smallest stock of any design."""
     stocks = [int(sku["stock"]) for sku in catalogue["skus"]]
     return sum(stocks), min(stocks, default=0)
 
 
-def _names_of(admin: dict[str, Any], descriptor: Descriptor) -> Names | None:
+def _make_resolver(
+    admin: dict[str, Any], descriptor: Descriptor
+) -> EdgeResolver | None:
     """Return the topology's DNS resolver, or None if it has no name servers."""
     if not admin["dns"]:
         return None
     port = urlsplit(descriptor.endpoints[0].url).port
-    return Names(admin["dns"], port or 80)
+    return EdgeResolver(admin["dns"], port or 80)
 
 
-def _read_admin(folder: Path) -> dict[str, Any]:
+def _read_admin_file(folder: Path) -> dict[str, Any]:
     path = folder / "admin.json"
     try:
         data = read_json(path)
@@ -623,9 +659,9 @@ def _read_admin(folder: Path) -> dict[str, Any]:
             "urls": list(data["urls"]),
             "dns": data.get("dns"),
             "agents": data.get("agents") or {},
-            "headers": {ACCESS_HEADER: str(key)} if key else {},
+            "headers": {ACCESS_KEY_HEADER: str(key)} if key else {},
         }
-    except Unreadable as error:
+    except UnreadableInputError as error:
         raise BenchError(str(error)) from None
     except (LookupError, TypeError, AttributeError):
         raise BenchError(

@@ -9,31 +9,42 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from chandlery.bench.clients.chain import ChainClient, Gateway
-from chandlery.bench.clients.funds import Funds
-from chandlery.bench.clients.interface import Answer, Progress, Setup, Shard
-from chandlery.bench.clients.nodes import Nodes
-from chandlery.bench.clients.state import agreeing
+from chandlery.bench.clients.funds import FundingAccounts
+from chandlery.bench.clients.interface import (
+    AttemptResult,
+    ProgressCallback,
+    SetupResult,
+    Shard,
+)
+from chandlery.bench.clients.nodes import NodeClient
+from chandlery.bench.clients.state import largest_agreeing_group
 from chandlery.bench.clients.transactions import (
     GAS_MARGIN,
-    PURSE_WEI,
+    USER_BALANCE_WEI,
     estimate_gas,
     read_fees,
     send_transactions,
 )
-from chandlery.bench.clients.wallets import Account, Call, Fees, Signed, Wallets
-from chandlery.bench.clients.watcher import Watcher
+from chandlery.bench.clients.wallets import (
+    Account,
+    Fees,
+    SignedTransaction,
+    TransactionCall,
+    Wallets,
+)
+from chandlery.bench.clients.watcher import BlockWatcher
 from chandlery.bench.harness.chain import ChainUser, ChainWorkload, ChainWorkloadAdapter
 from chandlery.bench.harness.definition import read, write
 from chandlery.bench.results.samples import Audit, Outcome
 from chandlery.bench.shop import contract as audit
-from chandlery.bench.shop.contract import Shop, order_in
+from chandlery.bench.shop.contract import ShopContract, order_from_logs
 from chandlery.bench.shop.data import (
     Design,
     check_same_catalogue,
-    sealed_address,
-    setup_of,
+    fake_encrypted_address,
+    setup_result,
 )
-from chandlery.bench.shop.funds import PLACE_GAS, purses
+from chandlery.bench.shop.funds import PLACE_GAS, customer_budgets_wei
 from chandlery.bench.workload.declared import Limits
 from chandlery.bench.workload.schedule import Session
 from chandlery.bench.workload.shop import SHOP
@@ -42,40 +53,42 @@ from chandlery.bench.workload.shop import SHOP
 class ShopOnChain(ChainWorkload):
     """The shop's operations. They avoid the ABI encoder, which costs CPU time."""
 
-    def __init__(self, shop: Shop) -> None:
+    def __init__(self, shop: ShopContract) -> None:
         self.shop = shop
 
     @read
     async def browse(self, user: ChainUser) -> None:
         """Read the whole catalogue in one request, as the storefront does."""
-        await user.batch(self.shop.look, is_own=False)
+        await user.batch(self.shop.browse_batch, is_own=False)
 
     @write
-    async def place_order(self, user: ChainUser) -> Answer:
+    async def place_order(self, user: ChainUser) -> AttemptResult:
         """Order and pay with one transaction."""
-        final = await user.send(self.shop.call_of)
-        if (placed := order_in(final.logs)) is None:
+        final = await user.send(self.shop.call_for_step)
+        if (placed := order_from_logs(final.logs)) is None:
             error = "no OrderPlaced"
-            return Answer(Outcome.FAILED, error=error, final_ns=final.final_ns)
+            return AttemptResult(Outcome.FAILED, error=error, final_ns=final.final_ns)
         order, total = placed
-        return Answer(
+        return AttemptResult(
             Outcome.OK, order=str(order), amount=total, final_ns=final.final_ns
         )
 
     @read
     async def track(self, user: ChainUser) -> None:
         """Read the order that the session has placed."""
-        await user.batch([self.shop.view_of("order", int(user.operation.order or 0))])
+        await user.batch(
+            [self.shop.keyed_view("order", int(user.operation.order or 0))]
+        )
 
     @read
     async def read_profile(self, user: ChainUser) -> None:
         """Read the customer's delivery address."""
-        await user.batch([self.shop.view_of("profile", int(user.id, 16))])
+        await user.batch([self.shop.keyed_view("profile", int(user.id, 16))])
 
     @write(audit=False)
     async def change_address(self, user: ChainUser) -> None:
         """Store a new delivery address."""
-        await user.send(self.shop.call_of)
+        await user.send(self.shop.call_for_step)
 
 
 class ChainAdapter(ChainWorkloadAdapter):
@@ -85,7 +98,7 @@ class ChainAdapter(ChainWorkloadAdapter):
         self,
         urls: Sequence[str],
         components: Sequence[str],
-        shop: Shop,
+        shop: ShopContract,
         funders: list[Account],
         client: str,
         gateway: Gateway | None = None,
@@ -100,18 +113,18 @@ class ChainAdapter(ChainWorkloadAdapter):
         )
         super().__init__(ShopOnChain(shop), chain, seed=seed)
         self._shop = shop
-        self._since = 0
+        self._first_audited_block = 0
         self._orders_before = 0
         self._money_before = 0
         self._stock_before = 0
 
     async def setup(
-        self, users: int, progress: Progress, earlier: Setup | None = None
-    ) -> Setup:
+        self, users: int, progress: ProgressCallback, earlier: SetupResult | None = None
+    ) -> SetupResult:
         """Read the catalogue of the shop, which was deployed with the target."""
-        return setup_of(await self.catalogue())
+        return setup_result(await self.catalogue())
 
-    async def join(self, setup: Setup, shard: Shard) -> None:
+    async def join(self, setup: SetupResult, shard: Shard) -> None:
         """Read the catalogue in another load generator."""
         self.shard = shard
         check_same_catalogue(await self.catalogue(), setup)
@@ -122,42 +135,42 @@ class ChainAdapter(ChainWorkloadAdapter):
         Also record the contract's current order count, money and stock. `audit` later
         uses these as its starting values.
         """
-        nodes, height = self.client.every, await self.settled_height()
-        self._since = height + 1
+        nodes, height = self.client.all_nodes, await self.wait_for_common_height()
+        self._first_audited_block = height + 1
         self._orders_before = await audit.count_orders(nodes, self._shop, height)
-        self._money_before = await audit.read_money(nodes, self._shop, height)
-        await audit.read_shelves(nodes, self._shop, height)
+        self._money_before = await audit.read_escrow_balance(nodes, self._shop, height)
+        await audit.read_catalogue(nodes, self._shop, height)
         self._stock_before = self._shop.stock
         return self._shop.designs
 
     async def provision(
-        self, plan: Sequence[Session], customers: int, progress: Progress
+        self, plan: Sequence[Session], customers: int, progress: ProgressCallback
     ) -> dict[str, float]:
         """Fund the customers, set their addresses and pre-sign their orders."""
         # Wait for nodes that still lag from an earlier load, because customers will use
         # every node.
-        await self.settled_height()
+        await self.wait_for_common_height()
         client = self.client
-        self.fees = await read_fees(client.every)
+        self.fees = await read_fees(client.all_nodes)
         seed = self.seed or self._shop.address + plan[0].steps[0].reference
         wallets = await self.open_wallets(seed, customers)
-        self._accounts = wallets.numbers
-        chain = Chain(client.every, client.watcher, self._shop)
+        self._accounts = wallets.customer_by_address
+        chain = SetupContext(client.all_nodes, client.watcher, self._shop)
         # An order can only be estimated once its customer has money and an address.
         self._shop.gas["place"] = PLACE_GAS
-        profile = self._shop.profile_call(sealed_address(0, 0))
-        await _estimate(chain, "set_profile", wallets.accounts[0], profile)
-        await self._fund(plan, progress)
+        profile = self._shop.profile_call(fake_encrypted_address(0, 0))
+        await _estimate_gas_limit(chain, "set_profile", wallets.accounts[0], profile)
+        await self._fund_customers(plan, progress)
         await set_profiles(chain, wallets, progress)
         order = first_order(plan)
         if order is not None:
             buyer = wallets.accounts[order[0].customer]
-            await estimate_place(chain, buyer, self._shop.call_of(*order))
+            await estimate_order_gas(chain, buyer, self._shop.call_for_step(*order))
         if self.seed is not None and self._shop.gas["place"] > PLACE_GAS:
-            await self._fund(plan, progress)
+            await self._fund_customers(plan, progress)
         progress("signing the planned orders")
-        wallets.sign_plan(plan, SHOP.writes, self._shop.call_of)
-        client.forget_setup()
+        wallets.presign_plan(plan, SHOP.writes, self._shop.call_for_step)
+        client.discard_setup_observations()
         return {
             "accounts": float(customers),
             "transactions_signed": float(wallets.signed_count),
@@ -165,72 +178,82 @@ class ChainAdapter(ChainWorkloadAdapter):
             "gas_limit_of_an_order": float(self._shop.gas["place"]),
         }
 
-    async def _fund(self, plan: Sequence[Session], progress: Progress) -> None:
+    async def _fund_customers(
+        self, plan: Sequence[Session], progress: ProgressCallback
+    ) -> None:
         """Fund the customers. On the user's chain, they get only what they can need."""
         accounts = self.client.wallets.accounts
-        needs = [PURSE_WEI] * len(accounts)
+        needs = [USER_BALANCE_WEI] * len(accounts)
         if self.seed is not None:
-            needs = purses(self._shop, plan, len(accounts), self.fees)
+            needs = customer_budgets_wei(self._shop, plan, len(accounts), self.fees)
         by_account = dict(zip(accounts, needs, strict=True))
-        await self.client.funds.provide(by_account, self.fees, progress)
+        await self.client.funds.top_up(by_account, self.fees, progress)
 
     async def audit(self) -> Audit:
         """Compare all nodes at one block height. Then read the orders, money and stock
         from the largest group of nodes that agree.
         """
         client = self.client
-        client.hits_of_load()
-        height = await audit.read_height(client.every, client.watcher.shown)
-        witnesses = await audit.read_witnesses(
-            client.every, self._shop, client.components, height
+        client.load_limit_counts()
+        height = await audit.read_height(
+            client.all_nodes, client.watcher.highest_receipt_block
         )
-        nodes = agreeing(client.every, witnesses)
+        node_states = await audit.read_node_states(
+            client.all_nodes, self._shop, client.components, height
+        )
+        nodes = largest_agreeing_group(client.all_nodes, node_states)
         orders = await audit.read_orders(
             nodes,
             self._shop,
             self._accounts,
-            (self._since, height),
+            (self._first_audited_block, height),
             self._orders_before,
         )
-        held = await audit.read_money(nodes, self._shop, height)
-        lowest = await audit.read_shelves(nodes, self._shop, height)
+        escrow_wei = await audit.read_escrow_balance(nodes, self._shop, height)
+        lowest = await audit.read_catalogue(nodes, self._shop, height)
         return Audit(
             orders,
-            held=held - self._money_before,
+            held=escrow_wei - self._money_before,
             stock_taken=self._stock_before - self._shop.stock,
             stock_lowest=lowest,
-            witnesses=witnesses,
+            witnesses=node_states,
         )
 
 
 @dataclass(frozen=True, slots=True)
-class Chain:
+class SetupContext:
     """The nodes, block watcher and contract needed to set up customers."""
 
-    nodes: Nodes
-    watcher: Watcher
-    shop: Shop
+    nodes: NodeClient
+    watcher: BlockWatcher
+    shop: ShopContract
 
 
-async def fund(
-    chain: Chain,
+async def fund_customers(
+    chain: SetupContext,
     funders: list[Account],
     wallets: Wallets,
     fees: Fees,
-    progress: Progress,
+    progress: ProgressCallback,
 ) -> None:
     """Send money to every customer, from the funded accounts in turn."""
-    needs = dict.fromkeys(wallets.accounts, PURSE_WEI)
-    await Funds(chain.nodes, chain.watcher, funders).provide(needs, fees, progress)
+    needs = dict.fromkeys(wallets.accounts, USER_BALANCE_WEI)
+    await FundingAccounts(chain.nodes, chain.watcher, funders).top_up(
+        needs, fees, progress
+    )
 
 
-async def set_profiles(chain: Chain, wallets: Wallets, progress: Progress) -> None:
+async def set_profiles(
+    chain: SetupContext, wallets: Wallets, progress: ProgressCallback
+) -> None:
     """Set a delivery address for every customer."""
     account = wallets.accounts[0]
-    call = chain.shop.profile_call(sealed_address(0, 0))
-    await _estimate(chain, "set_profile", account, call)
+    call = chain.shop.profile_call(fake_encrypted_address(0, 0))
+    await _estimate_gas_limit(chain, "set_profile", account, call)
     signed = [
-        wallets.sign_next(number, chain.shop.profile_call(sealed_address(number, 0)))
+        wallets.sign_next(
+            number, chain.shop.profile_call(fake_encrypted_address(number, 0))
+        )
         for number in range(len(wallets.accounts))
     ]
     await send_all(chain, signed, "addresses set", progress)
@@ -245,18 +268,25 @@ def first_order(plan: Sequence[Session]) -> tuple[Session, int] | None:
     return None
 
 
-async def estimate_place(chain: Chain, account: Account, call: Call) -> None:
+async def estimate_order_gas(
+    chain: SetupContext, account: Account, call: TransactionCall
+) -> None:
     """Estimate the gas limit of an order on this chain."""
-    await _estimate(chain, "place", account, call)
+    await _estimate_gas_limit(chain, "place", account, call)
 
 
-async def _estimate(chain: Chain, function: str, account: Account, call: Call) -> None:
+async def _estimate_gas_limit(
+    chain: SetupContext, function: str, account: Account, call: TransactionCall
+) -> None:
     used = await estimate_gas(chain.nodes, account, call)
     chain.shop.gas[function] = int(used * GAS_MARGIN)
 
 
 async def send_all(
-    chain: Chain, transactions: Sequence[Signed], what: str, progress: Progress
+    chain: SetupContext,
+    transactions: Sequence[SignedTransaction],
+    what: str,
+    progress: ProgressCallback,
 ) -> None:
     """Send transactions and wait until every node has them in a final block."""
     await send_transactions(chain.nodes, chain.watcher, transactions, what, progress)

@@ -13,70 +13,74 @@ from typing import Any
 
 from eth_utils.address import to_canonical_address
 
-from chandlery.bench.clients.chain import View
+from chandlery.bench.clients.chain import ViewCall
 from chandlery.bench.clients.nodes import (
-    Batch,
-    Nodes,
+    NodeClient,
+    PreparedBatch,
     newest_height,
 )
 from chandlery.bench.clients.state import read_block_hashes, read_logs
-from chandlery.bench.clients.wallets import Call
+from chandlery.bench.clients.wallets import TransactionCall
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.samples import OrderFact, Witness
-from chandlery.bench.shop.data import Design, sealed_address
+from chandlery.bench.results.samples import ReplicaState, StoredOrder
+from chandlery.bench.shop.data import Design, fake_encrypted_address
 from chandlery.bench.workload.schedule import Session
 from chandlery.shop_contract.artifact import (
-    STATUSES,
+    STATUS_BY_INDEX,
     decode_event,
     decode_result,
     encode_call,
     event_topic,
 )
 
-ORDERS_A_PAGE = 64
+ORDERS_PER_PAGE = 64
 
 KEYED_VIEWS = {
     function: "0x" + encode_call(function, key)[:4].hex()
     for function, key in (("order", 0), ("profile", bytes(20)))
 }
-PLACE = encode_call("place", 0, 0, 0, 0, 0, bytes(32), b"")
+PLACE_CALL_TEMPLATE = encode_call("place", 0, 0, 0, 0, 0, bytes(32), b"")
 """A template for the call data of an order; only its first six 32-byte words vary.
 
 The template avoids the ABI encoder, which takes longer than signing. That matters under
 heavy load, when most orders are encoded and signed during the measurement.
 """
-PLACED = "0x" + event_topic("OrderPlaced").hex()
+ORDER_PLACED_TOPIC = "0x" + event_topic("OrderPlaced").hex()
 # The hex digits of the order total: the fifth word in the OrderPlaced event's data.
 TOTAL_DIGITS = slice(2 + 4 * 64, 2 + 5 * 64)
 
 
-class Shop:
+class ShopContract:
     """The deployed shop contract. `gas` maps function names to their gas limits."""
 
     def __init__(self, address: str) -> None:
         self.address = address
         self._to = to_canonical_address(address)
         self.designs: list[Design] = []
-        self.names = self.view("catalogue")  # the call that reads the product options
-        self.shelves: list[View] = []  # the calls that read all prices and stock
+        self.catalogue_view = self.view(
+            "catalogue"
+        )  # the call that reads the product options
+        self.stock_views: list[
+            ViewCall
+        ] = []  # the calls that read all prices and stock
         # The batch of all calls needed to display the catalogue.
-        self.look = Batch([self.names])
+        self.browse_batch = PreparedBatch([self.catalogue_view])
         self.stock = 0
         self.gas = {"place": 1_000_000, "set_profile": 300_000}
 
-    def view(self, function: str, *arguments: object) -> View:
+    def view(self, function: str, *arguments: object) -> ViewCall:
         """Build the eth_call request for a read-only contract function."""
         data = "0x" + encode_call(function, *arguments).hex()
         return "eth_call", ({"to": self.address, "data": data}, "latest")
 
-    def view_of(self, function: str, key: int) -> View:
+    def keyed_view(self, function: str, key: int) -> ViewCall:
         """Build the eth_call request for a read-only contract function whose one
         argument is a number or an address. This is faster than using the ABI encoder.
         """
         data = f"{KEYED_VIEWS[function]}{key:064x}"
         return "eth_call", ({"to": self.address, "data": data}, "latest")
 
-    def read(self, function: str, result: Any) -> Any:
+    def decode_result(self, function: str, result: Any) -> Any:
         """Decode the result of a read-only contract call. Raises BenchError if the
         result is empty.
         """
@@ -87,7 +91,9 @@ class Shop:
             )
         return decode_result(function, bytes.fromhex(result[2:]))
 
-    def take_shelves(self, shelves: Sequence[list[dict[str, int]]], scents: int) -> int:
+    def update_catalogue(
+        self, shelves: Sequence[list[dict[str, int]]], scents: int
+    ) -> int:
         """Store the catalogue's designs, prices and stock, and return the lowest stock
         of any design.
 
@@ -100,84 +106,93 @@ class Shop:
             for index, sku in enumerate(shelf)
             if sku["price"] > 0
         ]
-        self.shelves = [self.view("shelf", shape) for shape in range(len(shelves))]
-        self.look = Batch([self.names, *self.shelves])
+        self.stock_views = [self.view("shelf", shape) for shape in range(len(shelves))]
+        self.browse_batch = PreparedBatch([self.catalogue_view, *self.stock_views])
         stocks = [sku["stock"] for shelf in shelves for sku in shelf]
         self.stock = sum(stocks)
         return min(stocks, default=0)
 
-    def call_of(self, session: Session, position: int) -> Call:
+    def call_for_step(self, session: Session, position: int) -> TransactionCall:
         """Build the contract call for a step that orders or changes an address."""
         step = session.steps[position]
         if step.operation == "change_address":
-            return self.profile_call(sealed_address(session.number, position + 1))
+            return self.profile_call(
+                fake_encrypted_address(session.number, position + 1)
+            )
         design = self.designs[step.design]
         words = design.shape, design.size, design.scent, step.quantity, design.price
         chosen = b"".join([word.to_bytes(32) for word in words])
-        data = PLACE[:4] + chosen + bytes.fromhex(step.reference) + PLACE[-64:]
+        data = (
+            PLACE_CALL_TEMPLATE[:4]
+            + chosen
+            + bytes.fromhex(step.reference)
+            + PLACE_CALL_TEMPLATE[-64:]
+        )
         value = design.price * step.quantity
-        return Call(self._to, value, data, self.gas["place"])
+        return TransactionCall(self._to, value, data, self.gas["place"])
 
-    def profile_call(self, envelope: bytes) -> Call:
+    def profile_call(self, envelope: bytes) -> TransactionCall:
         """Return the contract call that sets the caller's delivery address."""
         data = encode_call("set_profile", envelope)
-        return Call(self._to, 0, data, self.gas["set_profile"])
+        return TransactionCall(self._to, 0, data, self.gas["set_profile"])
 
-    def placed_filter(self, first: int, last: int) -> dict[str, Any]:
+    def order_placed_filter(self, first: int, last: int) -> dict[str, Any]:
         """Return the log filter for OrderPlaced events in a range of blocks."""
         return {
             "address": self.address,
-            "topics": [PLACED],
+            "topics": [ORDER_PLACED_TOPIC],
             "fromBlock": hex(first),
             "toBlock": hex(last),
         }
 
 
-def placed_of(log: dict[str, Any]) -> dict[str, Any] | None:
+def decode_order_placed(log: dict[str, Any]) -> dict[str, Any] | None:
     """Return the fields of an OrderPlaced log, or None for any other log."""
     topics = [bytes.fromhex(topic[2:]) for topic in log["topics"]]
     event = decode_event(topics, bytes.fromhex(log["data"][2:]))
     return event[1] if event is not None and event[0] == "OrderPlaced" else None
 
 
-def order_in(logs: Sequence[dict[str, Any]]) -> tuple[int, int] | None:
+def order_from_logs(logs: Sequence[dict[str, Any]]) -> tuple[int, int] | None:
     """Return the id and total of the order in a receipt's logs, or None.
 
     Only these two values are parsed here. The whole event is decoded and checked after
     the load.
     """
     for log in logs:
-        if log["topics"][:1] == [PLACED]:
+        if log["topics"][:1] == [ORDER_PLACED_TOPIC]:
             return int(log["topics"][1], 16), int(log["data"][TOTAL_DIGITS], 16)
     return None
 
 
-def status_word(number: int) -> str:
+def order_status_name(number: int) -> str:
     """Return the name of an order status."""
-    status = STATUSES[number]
+    status = STATUS_BY_INDEX[number]
     return "none" if status is None else status.value
 
 
-async def read_height(nodes: Nodes, seen: int = 0) -> int:
+async def read_height(nodes: NodeClient, seen: int = 0) -> int:
     """Return the highest height that any node reports, and at least `seen`."""
     return await newest_height(nodes, seen)
 
 
 async def read_orders(
-    nodes: Nodes,
-    shop: Shop,
+    nodes: NodeClient,
+    shop: ShopContract,
     customers: dict[str, int],
     blocks: tuple[int, int],
     before: int = 0,
-) -> tuple[OrderFact, ...]:
+) -> tuple[StoredOrder, ...]:
     """Return the contract's orders in a range of heights, oldest first.
 
     `before` is the number of orders that precede the range. Raises BenchError if the
     events disagree with the contract's own count.
     """
     since, height = blocks
-    logs = await read_logs(nodes, shop.placed_filter(since, height), since, height)
-    placed = [event for log in logs if (event := placed_of(log)) is not None]
+    logs = await read_logs(
+        nodes, shop.order_placed_filter(since, height), since, height
+    )
+    placed = [event for log in logs if (event := decode_order_placed(log)) is not None]
     at = hex(height)
     count = await count_orders(nodes, shop, height)
     if count - before != len(placed):
@@ -185,78 +200,94 @@ async def read_orders(
             f"the contract counts {count - before} orders, its log {len(placed)}"
         )
     stored = []
-    for first in range(before + 1, count + 1, ORDERS_A_PAGE):
-        result = await _view(nodes, shop, "orders", first, ORDERS_A_PAGE, at=at)
-        stored += shop.read("orders", result)
+    for first in range(before + 1, count + 1, ORDERS_PER_PAGE):
+        result = await _call_view(nodes, shop, "orders", first, ORDERS_PER_PAGE, at=at)
+        stored += shop.decode_result("orders", result)
     return tuple(
-        _fact(event, order, customers)
+        _stored_order(event, order, customers)
         for event, order in zip(placed, stored, strict=True)
     )
 
 
-async def count_orders(nodes: Nodes, shop: Shop, height: int) -> int:
+async def count_orders(nodes: NodeClient, shop: ShopContract, height: int) -> int:
     """Return the contract's total number of orders at a height."""
-    view = await _view(nodes, shop, "order_count", at=hex(height))
-    count: int = shop.read("order_count", view)
+    view = await _call_view(nodes, shop, "order_count", at=hex(height))
+    count: int = shop.decode_result("order_count", view)
     return count
 
 
-def _fact(
+def _stored_order(
     event: dict[str, Any], order: dict[str, Any], customers: dict[str, int]
-) -> OrderFact:
+) -> StoredOrder:
     """Combine an order's OrderPlaced event with its record in contract storage. If the
     two disagree, the amount is set to -1, so that the later check of amounts fails.
     """
     agree = event["total"] == order["total"] and event["buyer"] == order["buyer"]
-    return OrderFact(
+    return StoredOrder(
         order=str(event["order_id"]),
         reference=event["reference"].hex(),
         customer=customers.get(event["buyer"].lower(), -1),
-        status=status_word(order["status"]),
+        status=order_status_name(order["status"]),
         amount=event["total"] if agree else -1,
         quantity=order["quantity"],
     )
 
 
-async def read_money(nodes: Nodes, shop: Shop, height: int) -> int:
+async def read_escrow_balance(
+    nodes: NodeClient, shop: ShopContract, height: int
+) -> int:
     """Return the contract's balance minus its pending refunds and payouts."""
     at = hex(height)
-    balance = int(await nodes.anywhere("eth_getBalance", shop.address, at), 16)
-    owed: int = shop.read("owed_total", await _view(nodes, shop, "owed_total", at=at))
-    escrowed: int = shop.read("escrowed", await _view(nodes, shop, "escrowed", at=at))
+    balance = int(await nodes.call_any_node("eth_getBalance", shop.address, at), 16)
+    owed: int = shop.decode_result(
+        "owed_total", await _call_view(nodes, shop, "owed_total", at=at)
+    )
+    escrowed: int = shop.decode_result(
+        "escrowed", await _call_view(nodes, shop, "escrowed", at=at)
+    )
     if escrowed > balance - owed:
         raise BenchError(f"escrow {escrowed} exceeds balance {balance} less {owed}")
     return balance - owed
 
 
-async def read_shelves(nodes: Nodes, shop: Shop, height: int | None = None) -> int:
+async def read_catalogue(
+    nodes: NodeClient, shop: ShopContract, height: int | None = None
+) -> int:
     """Refresh the designs and stock at a height (by default the latest), and return the
     lowest stock.
     """
     at = "latest" if height is None else hex(height)
-    names = shop.read("catalogue", await _view(nodes, shop, "catalogue", at=at))
+    names = shop.decode_result(
+        "catalogue", await _call_view(nodes, shop, "catalogue", at=at)
+    )
     shelves = [
-        shop.read("shelf", await _view(nodes, shop, "shelf", shape, at=at))
+        shop.decode_result(
+            "shelf", await _call_view(nodes, shop, "shelf", shape, at=at)
+        )
         for shape in range(len(names["shapes"]))
     ]
-    return shop.take_shelves(shelves, len(names["scents"]))
+    return shop.update_catalogue(shelves, len(names["scents"]))
 
 
-async def read_witnesses(
-    nodes: Nodes, shop: Shop, components: list[str], height: int
-) -> tuple[Witness, ...]:
+async def read_node_states(
+    nodes: NodeClient, shop: ShopContract, components: list[str], height: int
+) -> tuple[ReplicaState, ...]:
     """Return each node's block hash and order count at one height."""
 
     async def count(node: int) -> int:
         method, (call, _) = shop.view("order_count")
         result = await nodes.call(node, method, call, hex(height))
-        return int(shop.read("order_count", result))
+        return int(shop.decode_result("order_count", result))
 
     return await read_block_hashes(nodes, components, height, count)
 
 
-async def _view(
-    nodes: Nodes, shop: Shop, function: str, *arguments: object, at: str = "latest"
+async def _call_view(
+    nodes: NodeClient,
+    shop: ShopContract,
+    function: str,
+    *arguments: object,
+    at: str = "latest",
 ) -> Any:
     method, (call, _) = shop.view(function, *arguments)
-    return await nodes.anywhere(method, call, at)
+    return await nodes.call_any_node(method, call, at)

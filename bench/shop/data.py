@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from hashlib import shake_128
 
-from chandlery.bench.clients.interface import Setup
+from chandlery.bench.clients.interface import SetupResult
 from chandlery.bench.errors import BenchError
 
 # Size of an encrypted delivery address: an ephemeral P-256 point, a nonce, an
@@ -12,7 +12,7 @@ from chandlery.bench.errors import BenchError
 ENVELOPE_BYTES = 125
 
 
-def sealed_address(session: int, version: int) -> bytes:
+def fake_encrypted_address(session: int, version: int) -> bytes:
     """Return pseudorandom bytes that stand in for an encrypted delivery address. Every
     target gets the same bytes. A different `version` gives a different address.
     """
@@ -29,15 +29,15 @@ class Design:
     price: int
 
 
-def setup_of(designs: Sequence[Design]) -> Setup:
+def setup_result(designs: Sequence[Design]) -> SetupResult:
     """Return the result of the shop's setup: the designs that sessions choose from."""
-    return Setup(tuple(asdict(design) for design in designs))
+    return SetupResult(tuple(asdict(design) for design in designs))
 
 
-def check_same_catalogue(designs: Sequence[Design], setup: Setup) -> None:
+def check_same_catalogue(designs: Sequence[Design], setup: SetupResult) -> None:
     """Raise BenchError if a generator sees another catalogue than the setup did."""
-    if len(designs) != setup.choices:
+    if len(designs) != setup.item_count:
         raise BenchError(
-            f"the catalogue has {len(designs)} designs here and {setup.choices} "
+            f"the catalogue has {len(designs)} designs here and {setup.item_count} "
             "there: is this the same target?"
         )

@@ -23,12 +23,12 @@ def shop_adapter(
     from chandlery.bench.clients.funds import account_seed
     from chandlery.bench.clients.transactions import read_funders
     from chandlery.bench.shop.chain import ChainAdapter
-    from chandlery.bench.shop.contract import Shop
+    from chandlery.bench.shop.contract import ShopContract
 
     return ChainAdapter(
         [endpoint.url for endpoint in descriptor.endpoints],
         [endpoint.component for endpoint in descriptor.endpoints],
-        Shop(shop_address(folder)),
+        ShopContract(shop_address(folder)),
         # Skip the first account, which belongs to the shop owner. Funding customers
         # from that account could cause nonce conflicts with the owner's transactions.
         read_funders(folder / "accounts.json")[1:],

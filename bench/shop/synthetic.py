@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from chandlery.bench.clients.interface import (
-    Answer,
-    Progress,
+    AttemptResult,
+    ProgressCallback,
     RequestError,
-    Setup,
+    SetupResult,
     Shard,
 )
 from chandlery.bench.clients.service import ServiceClient
@@ -19,8 +19,8 @@ from chandlery.bench.harness.service import (
     ServiceWorkloadAdapter,
 )
 from chandlery.bench.results.descriptor import Descriptor
-from chandlery.bench.results.samples import Audit, OrderFact, Outcome
-from chandlery.bench.shop.data import Design, check_same_catalogue, setup_of
+from chandlery.bench.results.samples import Audit, Outcome, StoredOrder
+from chandlery.bench.shop.data import Design, check_same_catalogue, setup_result
 from chandlery.bench.workload.schedule import Session
 
 
@@ -33,10 +33,10 @@ class SyntheticShop(ServiceWorkload):
     @read
     async def browse(self, user: ServiceUser) -> None:
         """Read the catalogue."""
-        await _served(user, "GET", "/catalogue")
+        await _successful_body(user, "GET", "/catalogue")
 
     @write
-    async def place_order(self, user: ServiceUser) -> Answer:
+    async def place_order(self, user: ServiceUser) -> AttemptResult:
         """Place an order."""
         operation = user.operation
         body = {
@@ -44,31 +44,31 @@ class SyntheticShop(ServiceWorkload):
             "customer": f"{self.prefix}{operation.session.customer}",
             "quantity": operation.step.quantity,
         }
-        order = await _served(user, "POST", "/orders", body)
-        return Answer(Outcome.OK, order=order["id"], amount=order["amount"])
+        order = await _successful_body(user, "POST", "/orders", body)
+        return AttemptResult(Outcome.OK, order=order["id"], amount=order["amount"])
 
     @read
     async def track(self, user: ServiceUser) -> None:
         """Read the order that the session has placed."""
-        await _served(user, "GET", f"/orders/{user.operation.order}")
+        await _successful_body(user, "GET", f"/orders/{user.operation.order}")
 
     @read
     async def read_profile(self, user: ServiceUser) -> None:
         """Read a profile."""
-        await _served(user, "GET", "/profile")
+        await _successful_body(user, "GET", "/profile")
 
     @write(audit=False)
     async def change_address(self, user: ServiceUser) -> None:
         """Store a profile."""
-        await _served(user, "PUT", "/profile", {})
+        await _successful_body(user, "PUT", "/profile", {})
 
 
-async def _served(
+async def _successful_body(
     user: ServiceUser, method: str, path: str, body: object = None
 ) -> Any:
     reply = await user.send(method, path, body)
     if reply.status >= 300:
-        raise RequestError(Answer(Outcome.FAILED, error=reply.reason))
+        raise RequestError(AttemptResult(Outcome.FAILED, error=reply.reason))
     return reply.body
 
 
@@ -89,12 +89,12 @@ class SyntheticAdapter(ServiceWorkloadAdapter):
         self._orders_before = len(body["orders"])
 
     async def setup(
-        self, users: int, progress: Progress, earlier: Setup | None = None
-    ) -> Setup:
+        self, users: int, progress: ProgressCallback, earlier: SetupResult | None = None
+    ) -> SetupResult:
         """Read the catalogue."""
-        return setup_of(await self.catalogue())
+        return setup_result(await self.catalogue())
 
-    async def join(self, setup: Setup, shard: Shard) -> None:
+    async def join(self, setup: SetupResult, shard: Shard) -> None:
         """Read the catalogue in another load generator."""
         self.shard = shard
         check_same_catalogue(await self.catalogue(), setup)
@@ -105,7 +105,7 @@ class SyntheticAdapter(ServiceWorkloadAdapter):
         return [Design(0, 0, n, body["price"]) for n in range(body["designs"])]
 
     async def provision(
-        self, plan: Sequence[Session], customers: int, progress: Progress
+        self, plan: Sequence[Session], customers: int, progress: ProgressCallback
     ) -> dict[str, float]:
         """Give each customer an account name, which `audit` uses to match orders."""
         self._accounts = {f"{self.workload.prefix}{n}": n for n in range(customers)}
@@ -115,7 +115,7 @@ class SyntheticAdapter(ServiceWorkloadAdapter):
         """Read every order back."""
         body = (await self._http.request("GET", "/audit")).body
         orders = tuple(
-            OrderFact(
+            StoredOrder(
                 order=order["id"],
                 reference=order["reference"],
                 customer=self._accounts.get(order["customer"], -1),

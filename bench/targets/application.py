@@ -1,7 +1,7 @@
 """Prepares a user's service for a topology, and collects what it leaves behind.
 
-The service runs in the workload's folder. For a cluster, `pack` archives that folder,
-and `unpack` restores it on each host that runs an app server.
+The service runs in the workload's folder. For a cluster, `pack_service` archives that
+folder, and `unpack_service` restores it on each host that runs an app server.
 """
 
 import io
@@ -15,8 +15,8 @@ from pathlib import Path
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.workload.profile import Application
-from chandlery.common.documents import Unreadable, read_json
-from chandlery.common.showing import HIDDEN
+from chandlery.common.documents import UnreadableInputError, read_json
+from chandlery.common.showing import REDACTED
 
 SERVICE_OPTION = "--service="
 SERVICE_START_S = 60.0
@@ -27,8 +27,10 @@ FOLDER_MB_MAX = 200
 FOLDER_FILES_MAX = 100_000
 SKIPPED_NAMES = (".git", "__pycache__", ".mypy_cache", ".ruff_cache", "runs")
 # These files mark a virtual environment and a topology's data directory.
-SKIPPED_MARKS = ("pyvenv.cfg", "rung.json")
-START_ERROR = re.compile(r"(\w+: the service at [^\n;]*); log [^\n]*:\n(.*)", re.DOTALL)
+SKIP_MARKER_FILES = ("pyvenv.cfg", "rung.json")
+START_ERROR_PATTERN = re.compile(
+    r"(\w+: the service at [^\n;]*); log [^\n]*:\n(.*)", re.DOTALL
+)
 
 
 def service_options(application: Application, folder: str = "") -> list[str]:
@@ -46,37 +48,37 @@ def start_error(output: str) -> str | None:
     """Return why the service did not start, given the output of `central up`. Return
     None if the service is not the cause.
     """
-    found = START_ERROR.search(output)
-    return found and f"{found[1]}. Its last output:\n{found[2].strip()}"
+    match = START_ERROR_PATTERN.search(output)
+    return match and f"{match[1]}. Its last output:\n{match[2].strip()}"
 
 
-def keep_logs(home: Path, names: list[str], log_folder: Path) -> None:
+def save_service_logs(home: Path, names: list[str], log_folder: Path) -> None:
     """Append the logs of these app servers to files in `log_folder`, without the
     topology's passwords. `home` is the topology's directory.
     """
     try:
         secrets = read_json(home / "secrets.json").values()
-    except Unreadable:
+    except UnreadableInputError:
         return  # The topology failed before it started anything.
     for name in names:
         with suppress(FileNotFoundError):
             content = (home / "logs" / f"{name}.log").read_bytes()
             for secret in secrets:
-                content = content.replace(secret.encode(), HIDDEN.encode())
+                content = content.replace(secret.encode(), REDACTED.encode())
             with (log_folder / f"service-{name}.log").open("ab") as log:
                 log.write(content[-LOG_BYTES_MAX:])
 
 
-def files_of(folder: Path) -> list[Path]:
+def service_files(folder: Path) -> list[Path]:
     """List the files that a cluster's hosts receive. Raises BenchError if they exceed
     a limit, or if a link leaves the folder.
     """
-    found: list[Path] = []
+    paths: list[Path] = []
     size = 0
     for path in _walk(folder):
-        found.append(path)
+        paths.append(path)
         size += path.lstat().st_size
-        if size > FOLDER_MB_MAX * 10**6 or len(found) > FOLDER_FILES_MAX:
+        if size > FOLDER_MB_MAX * 10**6 or len(paths) > FOLDER_FILES_MAX:
             raise BenchError(
                 f"{folder} is copied to the cluster's hosts, but has more than "
                 f"{FOLDER_MB_MAX} MB or {FOLDER_FILES_MAX:,} files; move the workload "
@@ -90,7 +92,7 @@ def files_of(folder: Path) -> list[Path]:
                 f"the link {path} would not work on the cluster's hosts; replace it "
                 "with a copy"
             )
-    return found
+    return paths
 
 
 def _walk(folder: Path) -> Iterator[Path]:
@@ -99,25 +101,25 @@ def _walk(folder: Path) -> Iterator[Path]:
             continue
         if path.is_symlink() or path.is_file():
             yield path
-        elif path.is_dir() and not any((path / m).exists() for m in SKIPPED_MARKS):
+        elif path.is_dir() and not any((path / m).exists() for m in SKIP_MARKER_FILES):
             yield path
             yield from _walk(path)
 
 
-def pack(folder: Path) -> bytes:
+def pack_service(folder: Path) -> bytes:
     """Return a tar archive of a service's folder. Raises BenchError."""
     content = io.BytesIO()
     try:
         with tarfile.open(fileobj=content, mode="w") as archive:
-            for path in files_of(folder):
+            for path in service_files(folder):
                 archive.add(path, path.relative_to(folder), recursive=False)
     except OSError as error:
         raise BenchError(f"{error.filename} cannot be read: {error.strerror}") from None
     return content.getvalue()
 
 
-def unpack(content: bytes, folder: Path) -> None:
-    """Extract an archive from `pack` into a new private folder."""
+def unpack_service(content: bytes, folder: Path) -> None:
+    """Extract an archive from `pack_service` into a new private folder."""
     folder.mkdir(mode=0o700)
     with tarfile.open(fileobj=io.BytesIO(content)) as archive:
         # Python has had extraction filters since 3.11.4.
@@ -129,13 +131,13 @@ def installed_program(application: Application) -> str | None:
     """Return the program that a host must have in order to run the service. Return None
     if the program is Python, or comes with the service's folder.
     """
-    words = (word for word in application.command if not re.match(r"\w+=", word))
-    program = next(words, "python")
+    arguments = (word for word in application.command if not re.match(r"\w+=", word))
+    program = next(arguments, "python")
     if program in ("python", "python3"):
         return None
     if os.sep in program and not os.path.isabs(program):
         path = Path(os.path.normpath(application.folder / program))
-        if path in files_of(application.folder):
+        if path in service_files(application.folder):
             return None
         raise BenchError(
             f"the service's program {program} is not among the files that are copied "

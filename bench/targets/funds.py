@@ -2,7 +2,7 @@
 
     funds = UserFunds(urls, limits, accounts, costs, terminal)
     await funds.open(scenario, folder)  # refuses if the money does not suffice
-    async with funds.trial(scenario):
+    async with funds.funded_trial(scenario):
         ...
     await funds.close()  # also after a failure or Ctrl-C
 
@@ -19,16 +19,26 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from chandlery.bench.clients.budget import Costs, load_wei
+from chandlery.bench.clients.budget import WorkloadCosts, required_load_wei
 from chandlery.bench.clients.funds import (
-    FUNDS,
-    HOW_TO_AFFORD,
+    FUNDS_FILE,
+    LOW_FUNDS_HINT,
     balances_of,
     ether,
-    modest_fees,
+    low_priority_fees,
 )
-from chandlery.bench.clients.nodes import Nodes, RpcRefusal, connected, newest_node
-from chandlery.bench.clients.refund import STALLED, Refund, Refunded, used_accounts
+from chandlery.bench.clients.nodes import (
+    NodeClient,
+    RpcRefusal,
+    connect_nodes,
+    newest_node,
+)
+from chandlery.bench.clients.refund import (
+    STALLED_MESSAGE,
+    Refund,
+    RefundResult,
+    used_accounts,
+)
 from chandlery.bench.clients.transactions import read_fees
 from chandlery.bench.clients.wallets import Account
 from chandlery.bench.errors import BenchError
@@ -39,21 +49,21 @@ from chandlery.bench.targets.funds_record import (
     RecordFile,
     abandoned_records,
 )
-from chandlery.bench.targets.launch import ACCOUNTS, TargetError
+from chandlery.bench.targets.launch import ACCOUNTS_FILE, TargetError
 from chandlery.bench.workload.declared import Limits
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.common.documents import write_json
-from chandlery.common.showing import shown_text, shown_url
+from chandlery.common.showing import redact_url, redact_urls_in_text
 
 # Chain ids of development chains: 1337 is geth --dev, and 31337 is anvil, Hardhat and
 # `chandlery dev`.
 DEVELOPMENT_CHAINS = (1337, 31337)
 LOAN_FACTOR = 10
 """A development node lends this multiple of the estimate, as it may charge more gas."""
-PAID_TIMEOUT_S = 30.0
+FUNDING_TIMEOUT_S = 30.0
 POLL_S = 0.1
-BORROWER = -1  # the number of the generated account that receives a loan
-LATER = "the next run on this chain with the same accounts returns them"
+BORROWER_INDEX = -1  # the number of the generated account that receives a loan
+LATER_REFUND_HINT = "the next run on this chain with the same accounts returns them"
 
 
 class UserFunds:
@@ -68,20 +78,20 @@ class UserFunds:
         urls: Sequence[str],
         limits: Limits | None,
         accounts: Sequence[Account],
-        costs: Costs,
+        costs: WorkloadCosts,
         terminal: Terminal,
         may_borrow: bool = False,
     ) -> None:
         self._urls, self._limits = urls, limits
         self._accounts = list({one.address: one for one in accounts}.values())
-        self._root = accounts[0]
+        self._root_account = accounts[0]
         self._costs = costs
         self._terminal = terminal
         self._may_borrow = may_borrow
         self._lender = ""
         self._record = FundsRecord("", 0, "", "", "", 0, {})
         self._file: RecordFile | None = None
-        self._is_out = False
+        self._has_outstanding_funds = False
         """Whether money may have been spent since the last refund."""
         self._is_settled = True
 
@@ -90,9 +100,11 @@ class UserFunds:
         deployment and a trial of `scenario`, and write the clients' files to `folder`.
         Raises TargetError.
         """
-        async with self._node() as nodes:
-            await self._recover(nodes)
-            deploy, load = await self._estimate(nodes, scenario, self._costs.deploy_gas)
+        async with self._connect_newest_node() as nodes:
+            await self._recover_abandoned_funds(nodes)
+            deploy, load = await self._estimate_required_wei(
+                nodes, scenario, self._costs.deploy_gas
+            )
             addresses = [account.address for account in self._accounts]
             balances = await balances_of(nodes, addresses)
             if balances[0] < deploy or sum(balances) < deploy + load:
@@ -100,43 +112,43 @@ class UserFunds:
             if self._lender:
                 addresses = [self._lender]
                 balances = await balances_of(nodes, addresses)
-            self._check(addresses, balances, deploy, load)
+            self._check_sufficient_funds(addresses, balances, deploy, load)
             head = await nodes.call(0, "eth_getBlockByNumber", "latest", False)
             self._record = FundsRecord(
-                shown_url(self._urls[0]),
+                redact_url(self._urls[0]),
                 int(head["number"], 16),
                 str(head["hash"]),
-                self._root.address,
+                self._root_account.address,
                 secrets.token_hex(16),
                 scenario.customers if scenario else 0,
                 dict(zip(addresses, map(str, balances), strict=True)),
             )
-            self._keep_record()
+            self._save_record()
             self._write_files(folder, sum(balances[1:]) > LOAN_FACTOR * load)
-            self._is_out, self._is_settled = True, False
+            self._has_outstanding_funds, self._is_settled = True, False
             await self._borrow(nodes, deploy + load)
 
-    def note_shop(self, address: str) -> None:
+    def record_shop(self, address: str) -> None:
         """Record the shop that will hold the customers' payments."""
         self._record.shop = address
         if self._file is not None:
             self._file.save(self._record)
 
     @asynccontextmanager
-    async def trial(self, scenario: Scenario) -> AsyncIterator[None]:
+    async def funded_trial(self, scenario: Scenario) -> AsyncIterator[None]:
         """Check the money before a trial, and return it after the trial. If the trial
         fails, `close` returns it.
         """
-        if not self._is_out:  # `open` has checked the first trial.
-            async with self._node() as nodes:
-                _, load = await self._estimate(nodes, scenario, 0)
+        if not self._has_outstanding_funds:  # `open` has checked the first trial.
+            async with self._connect_newest_node() as nodes:
+                _, load = await self._estimate_required_wei(nodes, scenario, 0)
                 addresses = list(self._record.funders)
                 balances = await balances_of(nodes, addresses)
-                self._check(addresses, balances, 0, load)
-                self._is_out, self._is_settled = True, False
+                self._check_sufficient_funds(addresses, balances, 0, load)
+                self._has_outstanding_funds, self._is_settled = True, False
                 await self._borrow(nodes, load)
         yield
-        await self._give_back()
+        await self._return_funds()
 
     async def close(self) -> None:
         """Return what is still out. The first Ctrl-C does not stop this."""
@@ -144,97 +156,107 @@ class UserFunds:
         was_interrupted = task is not None and task.cancelling() > 0
         try:
             try:
-                await self._give_back(was_interrupted)
+                await self._return_funds(was_interrupted)
             except asyncio.CancelledError:
                 if not was_interrupted:
-                    await self._give_back(is_interrupted=True)
+                    await self._return_funds(is_interrupted=True)
                 raise
         finally:
-            if self._is_out:
-                self._terminal.say(f"funds are left in generated accounts; {LATER}")
+            if self._has_outstanding_funds:
+                self._terminal.print_line(
+                    f"funds are left in generated accounts; {LATER_REFUND_HINT}"
+                )
             if self._file is not None:
                 self._file.close(self._is_settled)
-            self._file, self._is_out = None, False
+            self._file, self._has_outstanding_funds = None, False
 
     @asynccontextmanager
-    async def _node(self) -> AsyncIterator[Nodes]:
+    async def _connect_newest_node(self) -> AsyncIterator[NodeClient]:
         """Connect to one node that has the newest block. Raises TargetError."""
         try:
-            async with connected(self._urls, self._limits) as nodes:
+            async with connect_nodes(self._urls, self._limits) as nodes:
                 url = self._urls[await newest_node(nodes) if self._urls[1:] else 0]
-            async with connected([url], self._limits) as nodes:
+            async with connect_nodes([url], self._limits) as nodes:
                 yield nodes
         except TargetError:
             raise
         except (BenchError, OSError) as error:
-            url = shown_url(self._urls[0])
-            raise TargetError(f"{url}: {shown_text(str(error))}") from None
+            url = redact_url(self._urls[0])
+            raise TargetError(f"{url}: {redact_urls_in_text(str(error))}") from None
 
     # Before a trial
 
-    async def _estimate(
-        self, nodes: Nodes, scenario: Scenario | None, deploy_gas: int
+    async def _estimate_required_wei(
+        self, nodes: NodeClient, scenario: Scenario | None, deploy_gas: int
     ) -> tuple[int, int]:
         """Return the most wei that the deployment and the load can need."""
         fees = await read_fees(nodes)
-        load = load_wei(scenario, self._costs, fees) if scenario else 0
-        return deploy_gas * modest_fees(fees).max_fee, load
+        load = required_load_wei(scenario, self._costs, fees) if scenario else 0
+        return deploy_gas * low_priority_fees(fees).max_fee, load
 
-    def _check(
+    def _check_sufficient_funds(
         self, addresses: Sequence[str], balances: Sequence[int], deploy: int, load: int
     ) -> None:
-        needed, held = ether(deploy + load), sum(balances)
-        if held < deploy + load:
-            have = f"hold {ether(held)}" if held else "have no money there"
-            problem = f"the accounts {have} but the trial needs up to {needed}"
+        needed, balance_wei = ether(deploy + load), sum(balances)
+        if balance_wei < deploy + load:
+            balance_text = (
+                f"hold {ether(balance_wei)}" if balance_wei else "have no money there"
+            )
+            problem = f"the accounts {balance_text} but the trial needs up to {needed}"
         elif balances[0] < deploy:
             problem = (
                 f"the first account, {addresses[0]}, holds {ether(balances[0])} but "
                 f"needs up to {ether(deploy)} to deploy contracts"
             )
         else:
-            self._terminal.note(f"funds: up to {needed} needed, {ether(held)} held")
+            self._terminal.show_status(
+                f"funds: up to {needed} needed, {ether(balance_wei)} held"
+            )
             return
         raise TargetError(
-            f"{shown_url(self._urls[0])}: {problem}, so nothing was spent on it. "
-            f"{HOW_TO_AFFORD}"
+            f"{redact_url(self._urls[0])}: {problem}, so nothing was spent on it. "
+            f"{LOW_FUNDS_HINT}"
         )
 
-    def _keep_record(self) -> None:
+    def _save_record(self) -> None:
         try:
             self._file = RecordFile(self._record.salt)
             self._file.save(self._record)
         except OSError as error:
-            self._terminal.say(
+            self._terminal.print_line(
                 f"funds cannot be recovered if this process is killed: {error}; set "
                 "XDG_STATE_HOME to a writable folder"
             )
 
     def _write_files(self, folder: Path, do_others_suffice: bool) -> None:
         """Write the deploying account followed by the funders, and the users' seed."""
-        seed = self._root.secret_seed(self._record.salt)
+        seed = self._root_account.secret_seed(self._record.salt)
         owner, *others = self._accounts
         if self._lender:
-            owner, others = Account.derived(seed, BORROWER), []
+            owner, others = Account.from_seed(seed, BORROWER_INDEX), []
         rows = [owner, *others] if do_others_suffice else [owner, *others, owner]
-        write_json(folder / ACCOUNTS, [account.as_json() for account in rows])
-        write_json(folder / FUNDS, {"seed": seed})
+        write_json(folder / ACCOUNTS_FILE, [account.as_json() for account in rows])
+        write_json(folder / FUNDS_FILE, {"seed": seed})
 
-    async def _find_lender(self, nodes: Nodes) -> str:
+    async def _find_lender(self, nodes: NodeClient) -> str:
         """Return the account that a development node manages, or ""."""
         chain_id = int(await nodes.call(0, "eth_chainId"), 16)
         if self._may_borrow and chain_id in DEVELOPMENT_CHAINS:
             with suppress(RpcRefusal):
                 managed = [str(a).lower() for a in await nodes.call(0, "eth_accounts")]
-                return "" if self._root.address in managed else next(iter(managed), "")
+                return (
+                    ""
+                    if self._root_account.address in managed
+                    else next(iter(managed), "")
+                )
         return ""
 
-    async def _borrow(self, nodes: Nodes, needed: int) -> None:
+    async def _borrow(self, nodes: NodeClient, needed: int) -> None:
         """Have the node send money to the generated account that deploys and funds."""
         if not self._lender or not needed:
             return
-        to = Account.derived(
-            self._root.secret_seed(self._record.salt), BORROWER
+        to = Account.from_seed(
+            self._root_account.secret_seed(self._record.salt), BORROWER_INDEX
         ).address
         [held] = await balances_of(nodes, [self._lender])
         wei = min(LOAN_FACTOR * needed, (held + needed) // 2)
@@ -243,76 +265,86 @@ class UserFunds:
             await nodes.call(0, "eth_sendTransaction", loan)
         except RpcRefusal as refusal:
             raise BenchError(
-                f"its account lends nothing: {refusal}. {HOW_TO_AFFORD}"
+                f"its account lends nothing: {refusal}. {LOW_FUNDS_HINT}"
             ) from None
-        end_s = time.monotonic() + PAID_TIMEOUT_S
+        end_s = time.monotonic() + FUNDING_TIMEOUT_S
         while (await balances_of(nodes, [to]))[0] < wei:
             if time.monotonic() > end_s:
-                raise BenchError(f"a transfer is not final after {PAID_TIMEOUT_S:g} s")
+                raise BenchError(
+                    f"a transfer is not final after {FUNDING_TIMEOUT_S:g} s"
+                )
             await asyncio.sleep(POLL_S)
 
     # After a trial
 
-    async def _give_back(self, is_interrupted: bool = False) -> None:
+    async def _return_funds(self, is_interrupted: bool = False) -> None:
         """Return the funds and print what was spent. A failure is printed too, because
         it does not affect the trial's results.
         """
-        if not self._is_out:
+        if not self._has_outstanding_funds:
             return
         if is_interrupted:
-            self._terminal.say("returning the funds (Ctrl-C again: leave now)")
+            self._terminal.print_line("returning the funds (Ctrl-C again: leave now)")
         record = self._record
         try:
-            async with self._node() as nodes:
-                refunded = await self._refund(nodes, record) or Refunded(0, 0, 0, "")
+            async with self._connect_newest_node() as nodes:
+                refunded = await self._refund(nodes, record) or RefundResult(
+                    0, 0, 0, ""
+                )
                 balances = await balances_of(nodes, list(record.funders))
         except TargetError as error:
-            self._terminal.say(f"the funds could not be returned: {error}; {LATER}")
+            self._terminal.print_line(
+                f"the funds could not be returned: {error}; {LATER_REFUND_HINT}"
+            )
         else:
             spent = sum(map(int, record.funders.values())) - sum(balances)
             record.funders = dict(zip(record.funders, map(str, balances), strict=True))
             self._is_settled = not refunded.problem
-            self._terminal.say(
-                f"funds: {ether(max(0, spent))} spent, {_line(refunded)}"
+            self._terminal.print_line(
+                f"funds: {ether(max(0, spent))} spent, {_refund_summary(refunded)}"
             )
-        self._is_out = False
+        self._has_outstanding_funds = False
 
-    async def _refund(self, nodes: Nodes, record: FundsRecord) -> Refunded | None:
+    async def _refund(
+        self, nodes: NodeClient, record: FundsRecord
+    ) -> RefundResult | None:
         """Return a record's money. The result is None if it has no used accounts."""
         funders = {address: int(wei) for address, wei in record.funders.items()}
         refund = Refund(nodes, funders, self._terminal)
         is_funded = await refund.wait_for_funders()
-        seed = self._root.secret_seed(record.salt)
+        seed = self._root_account.secret_seed(record.salt)
         if not (accounts := await used_accounts(nodes, seed, record.accounts)):
-            return None if is_funded else Refunded(0, 0, 0, STALLED)
+            return None if is_funded else RefundResult(0, 0, 0, STALLED_MESSAGE)
         escrow = ShopEscrow(record.shop) if record.shop else None
         refunded = await refund.run(accounts, escrow)
         # A pending transfer can still bring money to an account.
-        return refunded if is_funded else replace(refunded, problem=STALLED)
+        return refunded if is_funded else replace(refunded, problem=STALLED_MESSAGE)
 
-    async def _recover(self, nodes: Nodes) -> None:
+    async def _recover_abandoned_funds(self, nodes: NodeClient) -> None:
         """Return the funds that killed runs left on this chain."""
         for file, record in abandoned_records():
             is_settled = False
             try:
                 if isinstance(record, str):
-                    self._terminal.say(f"{file.path} is not a funds record: {record}")
-                elif await self._is_own(nodes, record):
+                    self._terminal.print_line(
+                        f"{file.path} is not a funds record: {record}"
+                    )
+                elif await self._is_own_record(nodes, record):
                     refunded = await self._refund(nodes, record)
                     if refunded is None:
                         # Two development chains can begin with the same blocks.
-                        is_settled = record.url == shown_url(self._urls[0])
+                        is_settled = record.url == redact_url(self._urls[0])
                     else:
                         is_settled = not refunded.problem
-                        self._terminal.say(
-                            f"funds of an earlier run: {_line(refunded)}"
+                        self._terminal.print_line(
+                            f"funds of an earlier run: {_refund_summary(refunded)}"
                         )
             finally:
                 file.close(is_settled)
 
-    async def _is_own(self, nodes: Nodes, record: FundsRecord) -> bool:
+    async def _is_own_record(self, nodes: NodeClient, record: FundsRecord) -> bool:
         """Return whether a record is for this chain and this first account."""
-        if record.owner != self._root.address:
+        if record.owner != self._root_account.address:
             return False
         with suppress(RpcRefusal):
             block = await nodes.call(
@@ -322,12 +354,15 @@ class UserFunds:
         return False
 
 
-def _line(refunded: Refunded) -> str:
+def _refund_summary(refunded: RefundResult) -> str:
     line = f"{ether(refunded.returned)} returned"
     if refunded.problem:
-        left = ether(refunded.in_accounts + refunded.in_escrow)
-        return f"{line}, {left} not returned because {refunded.problem}; {LATER}"
+        remaining = ether(refunded.in_accounts + refunded.in_escrow)
+        return (
+            f"{line}, {remaining} not returned because {refunded.problem}; "
+            f"{LATER_REFUND_HINT}"
+        )
     if refunded.in_escrow:
-        held = ether(refunded.in_escrow)
-        return f"{line}; {held} stays in the contract, as the fees would exceed it"
+        in_escrow = ether(refunded.in_escrow)
+        return f"{line}; {in_escrow} stays in the contract, as the fees would exceed it"
     return line

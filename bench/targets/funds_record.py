@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import IO, Any
 
-from chandlery.common.documents import Unreadable, read_json, write_json
+from chandlery.common.documents import UnreadableInputError, read_json, write_json
 
 VERSION = 1
 
@@ -95,7 +95,7 @@ def abandoned_records() -> Iterator[tuple[RecordFile, FundsRecord | str]]:
             file.close(is_settled=True)
             continue
         try:
-            found: FundsRecord | str = FundsRecord(**read_json(path))
-        except (Unreadable, TypeError) as error:
-            found = str(error)
-        yield file, found
+            record: FundsRecord | str = FundsRecord(**read_json(path))
+        except (UnreadableInputError, TypeError) as error:
+            record = str(error)
+        yield file, record

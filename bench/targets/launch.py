@@ -36,13 +36,18 @@ from urllib.parse import urlsplit
 
 from chandlery.bench.clients.control import Control, ControlError, primary_locator
 from chandlery.bench.clients.http import HttpClient, RequestFailed
-from chandlery.bench.clients.nodes import Nodes, RpcRefusal
+from chandlery.bench.clients.nodes import NodeClient, RpcRefusal
 from chandlery.bench.errors import BenchError
-from chandlery.bench.faults.cgroups import Cgroups, no_cgroups
-from chandlery.bench.faults.devices import Clocks, SmallDisk, no_clocks, no_disks
-from chandlery.bench.faults.equipment import Equipment, Relays
+from chandlery.bench.faults.cgroups import Cgroups, why_no_cgroups
+from chandlery.bench.faults.devices import (
+    ClockShifter,
+    SmallDisk,
+    why_no_clock_shift,
+    why_no_tmpfs,
+)
+from chandlery.bench.faults.equipment import FaultTools, LinkRelays
 from chandlery.bench.results.descriptor import (
-    DETECTION,
+    DETECTION_KEY,
     PRIMARY,
     Descriptor,
     load_descriptor,
@@ -51,42 +56,47 @@ from chandlery.bench.targets.application import (
     SERVICE_OPTION,
     SERVICE_START_S,
     WEB_ROLES,
-    keep_logs,
+    save_service_logs,
     service_options,
     start_error,
 )
-from chandlery.bench.targets.spec import PROVEN, TargetSpec, components_of, parse_target
+from chandlery.bench.targets.spec import (
+    PROVEN_OPTION,
+    TargetSpec,
+    components_of,
+    parse_target,
+)
 from chandlery.bench.workload.fault_kinds import (
     CGROUP_KINDS,
-    Tool,
+    InjectionTool,
     kinds_requiring,
     kinds_using,
 )
 from chandlery.bench.workload.scenario import Scenario
-from chandlery.common.documents import Unreadable, parse_json, read_json
-from chandlery.common.endpoints import VARIABLE
-from chandlery.common.installed import PYTHON_MODULE
+from chandlery.common.documents import UnreadableInputError, parse_json, read_json
+from chandlery.common.endpoints import ENDPOINT_ENV_VAR
+from chandlery.common.installed import RUN_MODULE_COMMAND
 from chandlery.common.ports import LOOPBACK, free_ports
 
 if TYPE_CHECKING:
-    from chandlery.bench.faults.distances import Distances
+    from chandlery.bench.faults.distances import SiteNetwork
     from chandlery.bench.workload.sites import Site
 
 START_TIMEOUT_S = 120.0
 PROBE_TIMEOUT_S = 2.0
 POLL_S = 0.1
-LISTENS = re.compile(r"^(http://127\.0\.0\.1:[0-9]+)$", re.MULTILINE)
+LISTENING_URL_PATTERN = re.compile(r"^(http://127\.0\.0\.1:[0-9]+)$", re.MULTILINE)
 # Maximum length of the temporary folder's path. A Unix socket path may have 107 bytes,
 # and the path of HAProxy's socket adds up to 66 bytes to the folder's path.
-TEMPORARY_BYTES_MAX = 40
+TEMP_PATH_BYTES_MAX = 40
 INIT_TIMEOUT_S = 90.0
 # Matches a peer in the [p2p] section of node.toml: "0x<address>@host:port".
-PEER = re.compile(r'"(0x[0-9a-fA-F]{40})@([^:"]+):(\d+)"')
+PEER_PATTERN = re.compile(r'"(0x[0-9a-fA-F]{40})@([^:"]+):(\d+)"')
 DEPLOY_TIMEOUT_S = 90.0
 COPY_TIMEOUT_S = 90.0
-PAGE_PATIENCE_S = 120.0
-ACCOUNTS = "accounts.json"
-SHOP = "shop.json"
+STOREFRONT_TIMEOUT_S = 120.0
+ACCOUNTS_FILE = "accounts.json"
+SHOP_FILE = "shop.json"
 STOP_TIMEOUT_S = 30.0
 PR_SET_PDEATHSIG = 1
 OUTPUT_LINES_SHOWN = 12
@@ -95,7 +105,7 @@ _LIBC = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
 
 
 @dataclass(frozen=True, slots=True)
-class Running:
+class RunningTarget:
     """A target that is running and ready.
 
     `folder` holds the files that its clients need, such as credentials. `equipment`
@@ -107,8 +117,8 @@ class Running:
     name: str
     descriptor: Descriptor
     folder: Path
-    equipment: Equipment = field(default_factory=Equipment)
-    distances: "Distances | None" = None
+    equipment: FaultTools = field(default_factory=FaultTools)
+    distances: "SiteNetwork | None" = None
     around_trial: Callable[[Scenario], AbstractAsyncContextManager[None]] = (
         lambda scenario: nullcontext()
     )
@@ -137,9 +147,11 @@ class Launcher:
         self.spec = parse_target(name) if isinstance(name, str) else name
         self._allowance = None if cores is None else cores * self.spec.size
         self._sites = sites
-        self._distances: Distances | None = None
-        self._truth = truth  # the configuration of a synthetic target, as JSON
-        self._folder = short_folder(f"chandlery-{self.spec.text[:12]}-")
+        self._site_network: SiteNetwork | None = None
+        self._synthetic_settings = (
+            truth  # the configuration of a synthetic target, as JSON
+        )
+        self._folder = short_temp_folder(f"chandlery-{self.spec.text[:12]}-")
         # Let other users enter the folder. Servers that refuse to run as root are
         # started as another user.
         self._folder.chmod(0o711)
@@ -147,70 +159,72 @@ class Launcher:
         self._faults = faults
         cuts_links = not {*CGROUP_KINDS}.isdisjoint(faults)
         self._has_cgroups = cuts_links if has_cgroups is None else has_cgroups
-        self._child: Child | None = None
-        self._gateway: Child | None = None
+        self._child: ChildProcess | None = None
+        self._gateway: ChildProcess | None = None
         self._environment: dict[str, str] = {}
-        self._equipment = Equipment()
-        self._claimed = ExitStack()
+        self._equipment = FaultTools()
+        self._fault_resources = ExitStack()
 
-    async def start(self) -> Running:
+    async def start(self) -> RunningTarget:
         """Start the target and wait until it is ready, or raise TargetError."""
         home = self._folder / "t"
         if self.spec.kind == "synthetic":
             home.mkdir()
-        await self._prepare(home)
+        await self._prepare_fault_tools(home)
         argv = up_command(self.spec, home, self._allowance)
-        if self._distances is not None and self.spec.kind == "central":
-            self._distances.origin = LOOPBACK, free_ports(1)[0]
-            argv += ["--port", str(self._distances.origin[1])]
-        if self._truth is not None:
-            argv.append(self._truth)
+        if self._site_network is not None and self.spec.kind == "central":
+            self._site_network.origin = LOOPBACK, free_ports(1)[0]
+            argv += ["--port", str(self._site_network.origin[1])]
+        if self._synthetic_settings is not None:
+            argv.append(self._synthetic_settings)
         log = self._log_folder / "up.log"
-        child = self._child = Child(argv, log, self._environment)
+        child = self._child = ChildProcess(argv, log, self._environment)
         await child.start()
         timeout_s = start_timeout_s(self.spec)
         try:
             async with asyncio.timeout(timeout_s):
-                while not await _serves(home / "descriptor.json"):
+                while not await _is_serving(home / "descriptor.json"):
                     if child.exit_code is not None:
                         reason = start_error(child.output()) or (
-                            f"'{child.words}' ended with exit code {child.exit_code}; "
-                            f"output: {child.last_words()}"
+                            f"'{child.command_line}' ended with exit code "
+                            f"{child.exit_code}; output: {child.log_tail()}"
                         )
                         raise TargetError(reason)
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
             raise TargetError(
-                f"'{child.words}' was not ready within {timeout_s:g} s; "
-                f"output: {child.last_words()}"
+                f"'{child.command_line}' was not ready within {timeout_s:g} s; "
+                f"output: {child.log_tail()}"
             ) from None
         descriptor = load_descriptor(home / "descriptor.json")
         if (relays := self._equipment.relays) is not None:
-            links = relays.dialled(descriptor.links)
+            links = relays.proxied_links(descriptor.links)
             descriptor = replace(descriptor, links=links)
         if descriptor.world == "chain":
             descriptor = await with_client_versions(descriptor)
         if descriptor.world == "chain" and self.spec.application is None:
             url = descriptor.endpoints[0].url
-            await deploy_shop(url, home / ACCOUNTS, home / SHOP, self._log_folder)
-        if PROVEN in self.spec.options:
+            await deploy_shop(
+                url, home / ACCOUNTS_FILE, home / SHOP_FILE, self._log_folder
+            )
+        if PROVEN_OPTION in self.spec.options:
             await self._open_gateway(descriptor, home)
-        if self._distances is not None:
-            await self._settle(home, self._distances.site_of)
-        return Running(
-            self.spec.name, descriptor, home, self._equipment, self._distances
+        if self._site_network is not None:
+            await self._ensure_first_is_primary(home, self._site_network.site_of)
+        return RunningTarget(
+            self.spec.name, descriptor, home, self._equipment, self._site_network
         )
 
-    async def _put_apart(self) -> None:
+    async def _set_up_sites(self) -> None:
         """Assign the components to sites, and set up the proxies that delay traffic
         between the sites.
         """
-        from chandlery.bench.faults.distances import Distances
-        from chandlery.bench.workload.sites import placement
+        from chandlery.bench.faults.distances import SiteNetwork
+        from chandlery.bench.workload.sites import place_on_sites
 
-        stands = placement(self._sites, components_of(self.spec)).site_of
-        distances = await Distances.open(self._folder, self._sites, stands)
-        self._distances, self._equipment.places = distances, distances.places
+        site_of = place_on_sites(self._sites, components_of(self.spec)).site_of
+        distances = await SiteNetwork.open(self._folder, self._sites, site_of)
+        self._site_network, self._equipment.places = distances, distances.fault_sites
         preloaded = [
             told["LD_PRELOAD"]
             for told in (self._environment, distances.environment)
@@ -219,16 +233,27 @@ class Launcher:
         self._environment |= distances.environment
         self._environment["LD_PRELOAD"] = ":".join(preloaded)
 
-    async def _settle(self, home: Path, site_of: Mapping[str, int]) -> None:
+    async def _ensure_first_is_primary(
+        self, home: Path, site_of: Mapping[str, int]
+    ) -> None:
         """Make sure that the first database is the primary, switching over if
         necessary. The placement of components on sites assumes this.
         """
         locate = primary_locator(home)
-        wanted = next((name for name in site_of if name.startswith("db")), "")
-        if locate is None or await locate(PRIMARY) in (wanted, None):
+        first_database = next((name for name in site_of if name.startswith("db")), "")
+        if locate is None or await locate(PRIMARY) in (first_database, None):
             return
-        words = ["central", "switchover", "--dir", str(home), "--to", wanted]
-        await run_command(words, self._log_folder / "switchover.log", START_TIMEOUT_S)
+        arguments = [
+            "central",
+            "switchover",
+            "--dir",
+            str(home),
+            "--to",
+            first_database,
+        ]
+        await run_command(
+            arguments, self._log_folder / "switchover.log", START_TIMEOUT_S
+        )
         if self.spec.application is not None:
             # A service has no known write to wait for, so give it new connections.
             restart = ["central", "restart", "--dir", str(home)]
@@ -238,41 +263,47 @@ class Launcher:
             return
         async with asyncio.timeout(START_TIMEOUT_S):
             while True:
-                if await _writes(home):
+                if await _accepts_writes(home):
                     return
                 await asyncio.sleep(POLL_S)
 
-    async def _prepare(self, home: Path) -> None:
+    async def _prepare_fault_tools(self, home: Path) -> None:
         """Set up the cgroups, TCP proxies, small disks and adjustable clocks that the
         planned faults need. Tools that this machine or the target does not support are
         skipped.
         """
         equipment, faults = self._equipment, set(self._faults)
-        if self._has_cgroups and no_cgroups() is None:
-            equipment.cgroups = self._claimed.enter_context(Cgroups.claim())
-        if faults.intersection(kinds_using(Tool.CLOCK)) and no_clocks() is None:
-            equipment.clocks = await asyncio.to_thread(Clocks, self._folder)
+        if self._has_cgroups and why_no_cgroups() is None:
+            equipment.cgroups = self._fault_resources.enter_context(Cgroups.claim())
+        if (
+            faults.intersection(kinds_using(InjectionTool.CLOCK))
+            and why_no_clock_shift() is None
+        ):
+            equipment.clocks = await asyncio.to_thread(ClockShifter, self._folder)
             self._environment = equipment.clocks.environment
         if self._sites:
-            await self._put_apart()
+            await self._set_up_sites()
         if self._allowance is not None and self.spec.kind == "validators":
             threads = {"CHANDLERY_EXECUTOR_THREADS": str(math.ceil(self._allowance))}
             self._environment = self._environment | threads
         relayed = kinds_requiring if equipment.cgroups else kinds_using
-        has_relays = not faults.isdisjoint(relayed(Tool.RELAY))
+        has_relays = not faults.isdisjoint(relayed(InjectionTool.RELAY))
         # A target with several geographic sites needs no extra TCP proxies. The links
         # between its sites already have them.
         has_relays = has_relays and not self._sites
-        has_disks = faults.intersection(kinds_using(Tool.DISK)) and no_disks() is None
+        has_disks = (
+            faults.intersection(kinds_using(InjectionTool.DISK))
+            and why_no_tmpfs() is None
+        )
         if self.spec.kind != "validators" or not (has_relays or has_disks):
             return
-        words = ["init", str(home), *network_words(self.spec)]
-        await run_command(words, self._log_folder / "init.log", INIT_TIMEOUT_S)
+        arguments = ["init", str(home), *network_options(self.spec)]
+        await run_command(arguments, self._log_folder / "init.log", INIT_TIMEOUT_S)
         if has_relays:
-            equipment.relays = await relay_mesh(home)
+            equipment.relays = await proxy_peer_connections(home)
         if has_disks:
             for part in load_descriptor(home / "descriptor.json").components:
-                disk = await asyncio.to_thread(SmallDisk.under, home / part.name)
+                disk = await asyncio.to_thread(SmallDisk.mount_at, home / part.name)
                 equipment.disks[part.name] = disk
 
     async def _open_gateway(self, descriptor: Descriptor, home: Path) -> None:
@@ -280,23 +311,23 @@ class Launcher:
         responses, and write its address to a file.
         """
         # Imported here because it loads slowly.
-        from chandlery.bench.clients.chain import GATEWAY
+        from chandlery.bench.clients.chain import GATEWAY_FILE
 
         assert descriptor.chain is not None
-        words = ["gateway", "--trust", descriptor.chain.genesis, "--port", "0"]
+        arguments = ["gateway", "--trust", descriptor.chain.genesis, "--port", "0"]
         for endpoint in descriptor.endpoints:
-            words += ["--node", endpoint.url]
+            arguments += ["--node", endpoint.url]
         log = self._log_folder / "gateway.log"
         log.unlink(missing_ok=True)
-        child = self._gateway = Child([*console_command(), *words], log)
+        child = self._gateway = ChildProcess([*console_command(), *arguments], log)
         await child.start()
         async with asyncio.timeout(START_TIMEOUT_S):
-            while not (told := LISTENS.search(log.read_text())):
+            while not (match := LISTENING_URL_PATTERN.search(log.read_text())):
                 if child.exit_code is not None:
-                    raise TargetError(f"no gateway; output: {child.last_words()}")
+                    raise TargetError(f"no gateway; output: {child.log_tail()}")
                 await asyncio.sleep(POLL_S)
-        found = {"url": told[1], "pid": child.pid}
-        (home / GATEWAY).write_text(json.dumps(found))
+        gateway_info = {"url": match[1], "pid": child.pid}
+        (home / GATEWAY_FILE).write_text(json.dumps(gateway_info))
 
     async def stop(self) -> None:
         """Stop the target, remove its folder and release the fault-injection tools."""
@@ -305,23 +336,25 @@ class Launcher:
                 await child.stop()
         equipment = self._equipment
         for disk in equipment.disks.values():
-            disk.remove()
+            disk.unmount()
         if self.spec.application is not None and self.spec.kind == "central":
-            keep_logs(self._folder / "t", web_servers(self.spec), self._log_folder)
+            save_service_logs(
+                self._folder / "t", web_servers(self.spec), self._log_folder
+            )
         await asyncio.to_thread(shutil.rmtree, self._folder, ignore_errors=True)
-        for relays in (equipment.relays, self._distances):
+        for relays in (equipment.relays, self._site_network):
             if relays is not None:
                 await relays.stop()
-        self._claimed.close()
+        self._fault_resources.close()
 
 
-def short_folder(prefix: str) -> Path:
+def short_temp_folder(prefix: str) -> Path:
     """Create a private temporary folder whose path is short enough for sockets. It is
     put in /tmp if the user's temporary folder has too long a path.
     """
-    usual = Path(tempfile.gettempdir()).absolute()
-    is_deep = len(os.fsencode(usual)) > TEMPORARY_BYTES_MAX
-    where = Path("/tmp") if is_deep and Path("/tmp").is_dir() else usual
+    temp_root = Path(tempfile.gettempdir()).absolute()
+    is_deep = len(os.fsencode(temp_root)) > TEMP_PATH_BYTES_MAX
+    where = Path("/tmp") if is_deep and Path("/tmp").is_dir() else temp_root
     return Path(tempfile.mkdtemp(prefix=prefix, dir=where))
 
 
@@ -332,8 +365,8 @@ def web_servers(spec: TargetSpec) -> list[str]:
 
 def start_timeout_s(spec: TargetSpec) -> float:
     """Return the seconds that a target may take to start."""
-    copies = 0 if spec.application is None else len(web_servers(spec))
-    return START_TIMEOUT_S + copies * SERVICE_START_S
+    server_count = 0 if spec.application is None else len(web_servers(spec))
+    return START_TIMEOUT_S + server_count * SERVICE_START_S
 
 
 def up_command(
@@ -344,9 +377,13 @@ def up_command(
     folder, in which its service then runs.
     """
     if spec.kind == "synthetic":
-        return [*PYTHON_MODULE, "chandlery.bench.targets.synthetic_target", str(home)]
+        return [
+            *RUN_MODULE_COMMAND,
+            "chandlery.bench.targets.synthetic_target",
+            str(home),
+        ]
     if spec.kind == "central":
-        words = ["central", "up", spec.rung, "--dir", str(home), "--foreground"]
+        arguments = ["central", "up", spec.topology, "--dir", str(home), "--foreground"]
         for flag, value in (
             ("--servers", spec.web),
             ("--replicas", spec.replicas),
@@ -354,33 +391,40 @@ def up_command(
             ("--detection-s", spec.detection_s),
         ):
             if value:
-                words += [flag, str(value)]
+                arguments += [flag, str(value)]
         if spec.application is not None:
-            words += service_options(spec.application, service_folder)
-        return [*console_command(), *words]
-    words = ["network", "up", str(home), *network_words(spec), "--foreground"]
-    return [*console_command(), *words]
+            arguments += service_options(spec.application, service_folder)
+        return [*console_command(), *arguments]
+    arguments = ["network", "up", str(home), *network_options(spec), "--foreground"]
+    return [*console_command(), *arguments]
 
 
-def network_words(spec: TargetSpec) -> list[str]:
+def network_options(spec: TargetSpec) -> list[str]:
     """Return the target's configuration as options of `network up` and `init`."""
-    words = ["--validators", str(spec.validators), "--rpc-port", "0", "--p2p-port", "0"]
+    options = [
+        "--validators",
+        str(spec.validators),
+        "--rpc-port",
+        "0",
+        "--p2p-port",
+        "0",
+    ]
     if spec.followers:
-        words += ["--followers", str(spec.followers)]
+        options += ["--followers", str(spec.followers)]
     if spec.block_time_ms:
-        words += ["--block-time", f"{spec.block_time_ms / 1000:.3f}"]
+        options += ["--block-time", f"{spec.block_time_ms / 1000:.3f}"]
     for option in spec.options:
         # This option affects only the clients, so it is not passed to the nodes.
-        if option == PROVEN:
+        if option == PROVEN_OPTION:
             continue
         is_plain = option == "plain"
-        words += ["--no-peer-tls"] if is_plain else ["--executor", option]
+        options += ["--no-peer-tls"] if is_plain else ["--executor", option]
     if spec.detection_s:
-        words += ["--round-timeout-ms", str(1000 * spec.detection_s)]
-    return words
+        options += ["--round-timeout-ms", str(1000 * spec.detection_s)]
+    return options
 
 
-async def _serves(descriptor_path: Path) -> bool:
+async def _is_serving(descriptor_path: Path) -> bool:
     """Return whether all components run and all endpoints accept connections."""
     if not descriptor_path.exists():
         return False
@@ -395,10 +439,12 @@ async def _serves(descriptor_path: Path) -> bool:
             await control.close()
         if not states or any(state.state != "running" for state in states):
             return False
-    return all([await accepts(endpoint.url) for endpoint in descriptor.endpoints])
+    return all(
+        [await accepts_connection(endpoint.url) for endpoint in descriptor.endpoints]
+    )
 
 
-async def _writes(home: Path) -> bool:
+async def _accepts_writes(home: Path) -> bool:
     """Return whether every web server can commit a write, by creating an account."""
     admin = read_json(home / "admin.json")
     headers = {"Authorization": f"Bearer {admin['token']}"}
@@ -417,7 +463,7 @@ async def _writes(home: Path) -> bool:
     return True
 
 
-async def accepts(url: str) -> bool:
+async def accepts_connection(url: str) -> bool:
     """Return whether the URL's host accepts a TCP connection."""
     parts = urlsplit(url)
     port = parts.port or (443 if parts.scheme == "https" else 80)
@@ -430,7 +476,7 @@ async def accepts(url: str) -> bool:
     return True
 
 
-async def relay_mesh(folder: Path) -> Relays:
+async def proxy_peer_connections(folder: Path) -> LinkRelays:
     """Route all peer connections of the network in `folder` through TCP proxies, by
     editing each node's settings. The network must exist but must not be running yet.
     """
@@ -439,29 +485,29 @@ async def relay_mesh(folder: Path) -> Relays:
         (component.address or "").lower(): component.name
         for component in descriptor.components
     }
-    relays = Relays()
+    relays = LinkRelays()
     try:
         for component in descriptor.components:
             path = folder / component.name / "node.toml"
-            await _redirect(relays, component.name, path, names)
+            await _redirect_peers(relays, component.name, path, names)
     except BaseException:
         await relays.stop()
         raise
     return relays
 
 
-async def _redirect(
-    relays: Relays, source: str, path: Path, names: dict[str, str]
+async def _redirect_peers(
+    relays: LinkRelays, source: str, path: Path, names: dict[str, str]
 ) -> None:
     text = path.read_text(encoding="utf-8")
-    found = list(PEER.finditer(text))
-    if not found and len(names) > 1:
+    peer_matches = list(PEER_PATTERN.finditer(text))
+    if not peer_matches and len(names) > 1:
         raise BenchError(f"{path} lists no peers, so no relay can be inserted")
-    for peer in found:
+    for peer in peer_matches:
         address, host, port = peer.groups()
         target = names.get(address.lower(), address)
-        here = await relays.insert(source, target, host, int(port))
-        text = text.replace(peer.group(0), f'"{address}@127.0.0.1:{here}"')
+        proxy_port = await relays.add_relay(source, target, host, int(port))
+        text = text.replace(peer.group(0), f'"{address}@127.0.0.1:{proxy_port}"')
     path.write_text(text, encoding="utf-8")
 
 
@@ -479,22 +525,27 @@ async def deploy_shop(
     """Deploy the shop contract, and write the deploy command's JSON output to
     `shop_file`. `options` are added to the command. Raises TargetError on failure.
     """
-    words = ["shop", "deploy", "--accounts", str(accounts), "--json", *options]
+    arguments = ["shop", "deploy", "--accounts", str(accounts), "--json", *options]
     log = log_folder / "deploy.log"
     log.unlink(missing_ok=True)
     # Pass the URL in an environment variable. It may contain a secret, and command
     # lines are visible to every user of the machine.
-    child = await run_command(words, log, timeout_s, {VARIABLE: url})
+    child = await run_command(arguments, log, timeout_s, {ENDPOINT_ENV_VAR: url})
     shop_file.write_text(child.output_json())
 
 
-async def copy_orders(source: Running, target: Running, log_folder: Path) -> int:
+async def copy_orders(
+    source: RunningTarget, target: RunningTarget, log_folder: Path
+) -> int:
     """Copy orders and customers into a new centralized shop, and return its number of
     orders. Raises TargetError.
     """
-    places = ["--dir", str(source.folder), "--to", str(target.folder)]
-    words, log = ["central", "copy", *places, "--json"], log_folder / "copy.log"
-    child = await run_command(words, log, COPY_TIMEOUT_S)
+    folder_options = ["--dir", str(source.folder), "--to", str(target.folder)]
+    arguments, log = (
+        ["central", "copy", *folder_options, "--json"],
+        log_folder / "copy.log",
+    )
+    child = await run_command(arguments, log, COPY_TIMEOUT_S)
     return int(json.loads(child.output_json())["orders"])
 
 
@@ -513,7 +564,7 @@ class Storefront:
         return f"#key={self.key}" if self.key else ""
 
 
-def open_storefront(running: Running) -> Storefront:
+def open_storefront(running: RunningTarget) -> Storefront:
     """Return the storefront's URL and demo key. On a chain, first set the public key
     for encrypting delivery addresses, and tell the storefront the contract's address.
     Raises BenchError on failure.
@@ -524,22 +575,27 @@ def open_storefront(running: Running) -> Storefront:
     # Only chains need the signing libraries, which load slowly.
     from cryptography.hazmat.primitives.asymmetric import ec
 
-    from chandlery.common.keystore import public_bytes
+    from chandlery.common.keystore import public_key_bytes
     from chandlery.shop_contract.artifact import encode_call
-    from chandlery.shop_contract.deploy import CALL_GAS, Deployment, Sender, leave_notes
-    from chandlery.shop_contract.jsonrpc import JsonRpc, ShopError
+    from chandlery.shop_contract.deploy import (
+        CALL_GAS,
+        Deployment,
+        TransactionSender,
+        write_shop_json,
+    )
+    from chandlery.shop_contract.jsonrpc import JsonRpcClient, ShopError
     from chandlery.shop_contract.keys import load_demo_accounts
-    from chandlery.shop_contract.rules.catalogue import PAGE_FACTS
+    from chandlery.shop_contract.rules.catalogue import DEFAULT_STOREFRONT_INFO
 
     try:
-        owner, *others = load_demo_accounts(running.folder / ACCOUNTS)
+        owner, *others = load_demo_accounts(running.folder / ACCOUNTS_FILE)
         # The page needs the shop's address and a key to encrypt delivery addresses.
-        key = public_bytes(ec.generate_private_key(ec.SECP256R1()).public_key())
-        sender = Sender(JsonRpc(url), owner, PAGE_PATIENCE_S)
-        shop = read_json(running.folder / SHOP)
+        key = public_key_bytes(ec.generate_private_key(ec.SECP256R1()).public_key())
+        sender = TransactionSender(JsonRpcClient(url), owner, STOREFRONT_TIMEOUT_S)
+        shop = read_json(running.folder / SHOP_FILE)
         call, to = encode_call("set_delivery_key", key), shop["address"]
         sender.receipt(sender.send(bytes.fromhex(to[2:]), call, CALL_GAS))
-        leave_notes(running.folder, Deployment(**shop), PAGE_FACTS)
+        write_shop_json(running.folder, Deployment(**shop), DEFAULT_STOREFRONT_INFO)
     except ShopError as error:
         raise BenchError(f"the shop's page cannot be opened: {error}") from None
     return Storefront(f"{url}/shop/", "0x" + others[-1].key.hex().removeprefix("0x"))
@@ -550,18 +606,18 @@ async def with_client_versions(descriptor: Descriptor) -> Descriptor:
     whether they are compiled, and the consensus round timeout.
     """
     urls = [endpoint.url for endpoint in descriptor.endpoints]
-    nodes = Nodes(urls, limits=descriptor.limits).patient()
+    nodes = NodeClient(urls, limits=descriptor.limits).waiting_out_limits()
     await nodes.open()
     versions: dict[str, None] = {}
     forms: set[str] = set()
     try:
         for node in range(len(nodes.urls)):
             try:
-                told = await nodes.call(node, "web3_clientVersion")
+                client_version = await nodes.call(node, "web3_clientVersion")
             except (RequestFailed, RpcRefusal) as error:
-                told = f"not told: {error}"
-            versions[str(told)] = None
-            if str(told).startswith("chandlery/"):
+                client_version = f"not told: {error}"
+            versions[str(client_version)] = None
+            if str(client_version).startswith("chandlery/"):
                 with suppress(RequestFailed, RpcRefusal, KeyError, TypeError):
                     status = await nodes.call(node, "qbft_status")
                     forms.add("compiled" if status["compiled"] else "interpreted")
@@ -572,7 +628,7 @@ async def with_client_versions(descriptor: Descriptor) -> Descriptor:
         software["node"] = " or ".join(sorted(forms))
     timer_s = round_timer_s(descriptor)
     if timer_s is not None:
-        software[DETECTION] = f"round timer {timer_s:g} s"
+        software[DETECTION_KEY] = f"round timer {timer_s:g} s"
     return replace(descriptor, software=software)
 
 
@@ -596,14 +652,16 @@ class TargetError(BenchError):
 
 def console_command() -> list[str]:
     """Return the `chandlery` script in this Python's directory, or else on PATH."""
-    beside = Path(sys.executable).parent / "chandlery"
-    found = str(beside) if beside.is_file() else shutil.which("chandlery")
-    if found is None:
+    sibling_script = Path(sys.executable).parent / "chandlery"
+    script = (
+        str(sibling_script) if sibling_script.is_file() else shutil.which("chandlery")
+    )
+    if script is None:
         raise BenchError("the command 'chandlery' was not found (docs/installing.md)")
-    return [found]
+    return [script]
 
 
-class Child:
+class ChildProcess:
     """A child process whose output goes to a log file."""
 
     def __init__(
@@ -652,8 +710,8 @@ class Child:
         except TimeoutError:
             await self.stop()
             raise TargetError(
-                f"'{self.words}' did not finish within {timeout_s:g} s; output: "
-                f"{self.last_words()}"
+                f"'{self.command_line}' did not finish within {timeout_s:g} s; output: "
+                f"{self.log_tail()}"
             ) from None
 
     async def stop(self) -> None:
@@ -672,12 +730,14 @@ class Child:
             await process.wait()
 
     @property
-    def words(self) -> str:
+    def command_line(self) -> str:
         """The command line as a user would type it, without a service's command,
         which may contain a secret.
         """
-        shown = (word for word in self._argv[1:] if not word.startswith(SERVICE_OPTION))
-        return " ".join([Path(self._argv[0]).name, *shown])
+        arguments = (
+            word for word in self._argv[1:] if not word.startswith(SERVICE_OPTION)
+        )
+        return " ".join([Path(self._argv[0]).name, *arguments])
 
     def output(self) -> str:
         """Return what this process has written to the log."""
@@ -688,19 +748,19 @@ class Child:
         text = self._log.read_text(errors="replace")
         start = text.find("{")
         try:
-            return json.dumps(parse_json(text[start:], self.words))
-        except Unreadable:
+            return json.dumps(parse_json(text[start:], self.command_line))
+        except UnreadableInputError:
             raise TargetError(
-                f"'{self.words}' did not print JSON; output: {self.last_words()}"
+                f"'{self.command_line}' did not print JSON; output: {self.log_tail()}"
             ) from None
 
-    def last_words(self) -> str:
+    def log_tail(self) -> str:
         """Return the last lines of the process's log, for an error message."""
         text = self._log.read_text(errors="replace") if self._log.exists() else ""
         lines = [line.strip() for line in text.splitlines() if line.strip(" ^~")]
-        told = " | ".join(lines[-OUTPUT_LINES_SHOWN:]) or "(nothing)"
+        tail = " | ".join(lines[-OUTPUT_LINES_SHOWN:]) or "(nothing)"
         return (
-            told if len(told) <= OUTPUT_TEXT_MAX else "... " + told[-OUTPUT_TEXT_MAX:]
+            tail if len(tail) <= OUTPUT_TEXT_MAX else "... " + tail[-OUTPUT_TEXT_MAX:]
         )
 
 
@@ -709,13 +769,15 @@ async def run_command(
     log: Path,
     timeout_s: float,
     environment: Mapping[str, str] | None = None,
-) -> Child:
+) -> ChildProcess:
     """Run a `chandlery` subcommand to completion. Raises TargetError if it fails."""
-    child = Child([*console_command(), *words], log, environment)
+    child = ChildProcess([*console_command(), *words], log, environment)
     await child.start()
     try:
         if await child.wait(timeout_s) != 0:
-            raise TargetError(f"'{child.words}' failed; output: {child.last_words()}")
+            raise TargetError(
+                f"'{child.command_line}' failed; output: {child.log_tail()}"
+            )
     finally:
         await child.stop()
     return child

@@ -23,13 +23,13 @@ from typing import TYPE_CHECKING, Any
 
 from chandlery.bench.clients.budget import assumed_costs
 from chandlery.bench.clients.http import RequestFailed
-from chandlery.bench.clients.nodes import Nodes, RpcRefusal, connected
+from chandlery.bench.clients.nodes import NodeClient, RpcRefusal, connect_nodes
 from chandlery.bench.clients.transactions import read_funders
 from chandlery.bench.clients.wallets import Account
 from chandlery.bench.errors import BenchError
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import (
-    ChainFacts,
+    ChainIdentity,
     Descriptor,
     Endpoint,
     load_descriptor,
@@ -38,10 +38,10 @@ from chandlery.bench.shop.factory import shop_address
 from chandlery.bench.shop.funds import shop_costs
 from chandlery.bench.targets.funds import UserFunds
 from chandlery.bench.targets.launch import (
-    ACCOUNTS,
-    SHOP,
+    ACCOUNTS_FILE,
+    SHOP_FILE,
     Launcher,
-    Running,
+    RunningTarget,
     TargetError,
     deploy_shop,
     with_client_versions,
@@ -49,8 +49,8 @@ from chandlery.bench.targets.launch import (
 from chandlery.bench.targets.service import RemoteService
 from chandlery.bench.targets.spec import TargetSpec
 from chandlery.bench.workload.declared import BFT, NO_LIMITS, Consensus, Limits
-from chandlery.bench.workload.scenario import External, Scenario
-from chandlery.common.showing import shown_url
+from chandlery.bench.workload.scenario import ExternalChain, Scenario
+from chandlery.common.showing import redact_url
 
 if TYPE_CHECKING:
     from chandlery.bench.workload.sites import Site
@@ -74,7 +74,7 @@ chain for its validators.
 """
 
 
-class Remote:
+class RemoteTarget:
     """One target that is already running."""
 
     def __init__(self, spec: TargetSpec, log_folder: Path) -> None:
@@ -85,28 +85,30 @@ class Remote:
         self._terminal = Terminal()
         self._funds: UserFunds | None = None
 
-    def expect(self, scenario: Scenario, terminal: Terminal) -> None:
+    def set_first_load(self, scenario: Scenario, terminal: Terminal) -> None:
         """Name the first load, so that `start` can check the funds for it, and the
         terminal that shows what is spent.
         """
         self._scenario, self._terminal = scenario, terminal
 
-    async def start(self) -> Running:
+    async def start(self) -> RunningTarget:
         """Check the target and, on a chain, deploy a shop. Raises TargetError."""
         spec = self._spec
-        declared = spec.declared or External(spec.name)
+        declared = spec.declared or ExternalChain(spec.name)
         if spec.kind == "url":
             descriptor = await describe_endpoints(
                 spec.where.split(","), declared.limits
             )
-            return await self._chain(descriptor, declared, None)
+            return await self._prepare_chain(descriptor, declared, None)
         path = Path(spec.where)
         descriptor = load_descriptor(path)
         if descriptor.control is not None and not os.path.exists(descriptor.control):
             # The descriptor was copied from the machine on which the supervisor runs.
             descriptor = replace(descriptor, control=None)
         if descriptor.world == "chain":
-            return await self._chain(descriptor, declared, path.parent / ACCOUNTS)
+            return await self._prepare_chain(
+                descriptor, declared, path.parent / ACCOUNTS_FILE
+            )
         if spec.declared is not None:
             raise TargetError(f"[[external]] is for chains, and {spec.name} is not one")
         admin = path.parent / "admin.json"
@@ -115,32 +117,46 @@ class Remote:
                 f"{admin} is missing: provisioning and audits need it; copy it "
                 "from the shop's folder to the descriptor's"
             )
-        return Running(spec.name, descriptor, path.parent)
+        return RunningTarget(spec.name, descriptor, path.parent)
 
-    async def _chain(
-        self, descriptor: Descriptor, declared: External, beside: Path | None
-    ) -> Running:
+    async def _prepare_chain(
+        self,
+        descriptor: Descriptor,
+        declared: ExternalChain,
+        descriptor_folder: Path | None,
+    ) -> RunningTarget:
         url, limits = descriptor.endpoints[0].url, declared.limits or descriptor.limits
         consensus = declared.consensus or descriptor.consensus
         consensus = consensus or await read_consensus(url, limits)
         descriptor = replace(descriptor, consensus=consensus, limits=limits)
-        described = await with_client_versions(descriptor)
-        funds = self._funds = self._user_funds(descriptor, beside)
+        with_versions = await with_client_versions(descriptor)
+        funds = self._funds = self._user_funds(descriptor, descriptor_folder)
         await funds.open(self._scenario, self._folder)
         if self._spec.application is None:
             options = (
                 f"--calls-per-s={(limits or NO_LIMITS).calls_per_s or 0}",
                 f"--pending-max={(limits or NO_LIMITS).pending_per_account or 0}",
             )
-            files = self._folder / ACCOUNTS, self._folder / SHOP, self._log_folder
+            files = (
+                self._folder / ACCOUNTS_FILE,
+                self._folder / SHOP_FILE,
+                self._log_folder,
+            )
             await deploy_shop(url, *files, options, DEPLOY_TIMEOUT_S)
-            funds.note_shop(shop_address(self._folder))
+            funds.record_shop(shop_address(self._folder))
         name = self._spec.name
-        return Running(name, described, self._folder, around_trial=funds.trial)
+        return RunningTarget(
+            name, with_versions, self._folder, around_trial=funds.funded_trial
+        )
 
-    def _user_funds(self, descriptor: Descriptor, beside: Path | None) -> UserFunds:
-        named, scenario = accounts_for(self._spec.accounts, beside), self._scenario
-        accounts = named or [
+    def _user_funds(
+        self, descriptor: Descriptor, descriptor_folder: Path | None
+    ) -> UserFunds:
+        user_accounts, scenario = (
+            find_accounts(self._spec.accounts, descriptor_folder),
+            self._scenario,
+        )
+        accounts = user_accounts or [
             Account(bytes.fromhex(row["private_key"][2:]))
             for row in development_accounts()
         ]
@@ -150,7 +166,12 @@ class Remote:
             costs = assumed_costs(scenario)
         urls = [endpoint.url for endpoint in descriptor.endpoints]
         return UserFunds(
-            urls, descriptor.limits, accounts, costs, self._terminal, named is None
+            urls,
+            descriptor.limits,
+            accounts,
+            costs,
+            self._terminal,
+            user_accounts is None,
         )
 
     async def stop(self) -> None:
@@ -166,13 +187,15 @@ class Remote:
 
 async def read_consensus(url: str, limits: Limits | None = None) -> Consensus | None:
     """Ask a node for the chain's validators. Return None if it does not name any."""
-    async with connected([url], limits) as nodes:
+    async with connect_nodes([url], limits) as nodes:
         for method, params, protocol in VALIDATOR_QUERIES:
             # Proxies refuse an unknown method in many ways, including HTTP errors.
             with suppress(RpcRefusal, RequestFailed):
-                found = await nodes.call(0, method, *params)
-                if isinstance(found, list) and found:
-                    return Consensus(len(found), protocol, f"read with {method}")
+                validator_list = await nodes.call(0, method, *params)
+                if isinstance(validator_list, list) and validator_list:
+                    return Consensus(
+                        len(validator_list), protocol, f"read with {method}"
+                    )
     return None
 
 
@@ -182,12 +205,15 @@ async def describe_endpoints(
     """Build a descriptor from a chain's URLs. Raises TargetError if a node does not
     respond or belongs to another chain.
     """
-    async with connected(urls, limits) as nodes:
-        facts = [await _facts_of(nodes, number) for number in range(len(urls))]
-    for url, found in zip(urls, facts, strict=True):
-        if found != facts[0]:
+    async with connect_nodes(urls, limits) as nodes:
+        facts = [
+            await _read_chain_identity(nodes, number) for number in range(len(urls))
+        ]
+    for url, identity in zip(urls, facts, strict=True):
+        if identity != facts[0]:
             raise TargetError(
-                f"{shown_url(url)} is a node of another chain than {shown_url(urls[0])}"
+                f"{redact_url(url)} is a node of another chain than "
+                f"{redact_url(urls[0])}"
             )
     return Descriptor(
         world="chain",
@@ -205,12 +231,12 @@ async def describe_endpoints(
     )
 
 
-async def _facts_of(nodes: Nodes, node: int) -> ChainFacts:
+async def _read_chain_identity(nodes: NodeClient, node: int) -> ChainIdentity:
     try:
         chain_id = int(await nodes.call(node, "eth_chainId"), 16)
         genesis = await nodes.call(node, "eth_getBlockByNumber", "0x0", False)
     except (BenchError, RequestFailed, ValueError, TypeError) as error:
-        url = shown_url(nodes.urls[node])
+        url = redact_url(nodes.urls[node])
         if isinstance(error, RpcRefusal) and error.limit:
             raise TargetError(
                 f"{url} stays at its {error.limit} limit: {error}"
@@ -218,10 +244,10 @@ async def _facts_of(nodes: Nodes, node: int) -> ChainFacts:
         raise TargetError(
             f"{url} does not answer as an Ethereum node: {error}"
         ) from None
-    return ChainFacts(chain_id, _hash_of(genesis), "")
+    return ChainIdentity(chain_id, _block_hash_of(genesis), "")
 
 
-def _hash_of(block: Any) -> str:
+def _block_hash_of(block: Any) -> str:
     return str(block.get("hash", "unknown")) if isinstance(block, dict) else "unknown"
 
 
@@ -232,10 +258,12 @@ def with_accounts(specs: list[TargetSpec], accounts: str) -> list[TargetSpec]:
     return [replace(s, accounts=accounts) if s.is_remote else s for s in specs]
 
 
-def with_declared(spec: TargetSpec, externals: Sequence[External]) -> TargetSpec:
+def with_external_settings(
+    spec: TargetSpec, externals: Sequence[ExternalChain]
+) -> TargetSpec:
     """Return the target with the scenario's `[[external]]` table for it, if any."""
-    own = (external for external in externals if external.target == spec.name)
-    return replace(spec, declared=next(own, None))
+    matching = (external for external in externals if external.target == spec.name)
+    return replace(spec, declared=next(matching, None))
 
 
 def make_launcher(
@@ -245,16 +273,16 @@ def make_launcher(
     has_cgroups: bool | None = None,
     sites: "Sequence[Site]" = (),
     cores: float | None = None,
-) -> Launcher | Remote | RemoteService:
+) -> Launcher | RemoteTarget | RemoteService:
     """Return the launcher for a local target, or the connector for a remote one."""
     if spec.is_service_url:
         return RemoteService(spec)
     if spec.is_remote:
-        return Remote(spec, log_folder)
+        return RemoteTarget(spec, log_folder)
     return Launcher(spec, log_folder, None, faults, has_cgroups, sites, cores)
 
 
-def accounts_for(named: str, beside: Path | None) -> list[Account] | None:
+def find_accounts(named: str, beside: Path | None) -> list[Account] | None:
     """Return the accounts in the file that the user named, or else in the file next to
     the target's descriptor. Return None if there is neither.
     """

@@ -5,9 +5,13 @@ from shutil import rmtree
 from tempfile import mkdtemp
 
 from chandlery.bench.results.descriptor import Descriptor, Endpoint
-from chandlery.bench.targets.launch import Running, TargetError, accepts
+from chandlery.bench.targets.launch import (
+    RunningTarget,
+    TargetError,
+    accepts_connection,
+)
 from chandlery.bench.targets.spec import TargetSpec, application_errors
-from chandlery.common.showing import shown_url
+from chandlery.common.showing import redact_url
 
 DURABILITY = (
     "acknowledged means that the service returned a 2xx status; what it has "
@@ -22,15 +26,15 @@ class RemoteService:
         self._spec = spec
         self._folder = Path(mkdtemp(prefix="chandlery-remote-"))
 
-    async def start(self) -> Running:
+    async def start(self) -> RunningTarget:
         """Check that every URL accepts connections. Raises TargetError."""
         for error in application_errors([self._spec]):
             raise TargetError(error)
         urls = [url.rstrip("/") for url in self._spec.where.split(",")]
         for url in urls:
-            if not await accepts(url):
+            if not await accepts_connection(url):
                 raise TargetError(
-                    f"{shown_url(url)} accepts no connection; is the service running?"
+                    f"{redact_url(url)} accepts no connection; is the service running?"
                 )
         descriptor = Descriptor(
             world="central",
@@ -46,7 +50,7 @@ class RemoteService:
             durability=DURABILITY,
             software={},
         )
-        return Running(self._spec.name, descriptor, self._folder)
+        return RunningTarget(self._spec.name, descriptor, self._folder)
 
     async def stop(self) -> None:
         """Delete the local temporary files. The service keeps running."""

@@ -30,24 +30,28 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from chandlery.bench.clients.control import primary_locator
-from chandlery.bench.errors import BenchError, nearest, shown
+from chandlery.bench.errors import (
+    BenchError,
+    format_redacted_value,
+    suggest_closest_name,
+)
 from chandlery.bench.results.descriptor import (
+    COMPONENTS_BY_TOPOLOGY,
     FOLLOWER,
     PRIMARY,
-    RUNG_COMPONENTS,
     STANDBY,
     STANDBYS_MAX,
     WEB_SERVERS_MAX,
     ComponentRoles,
     load_descriptor,
-    node_url,
+    normalize_node_url,
 )
 from chandlery.bench.workload.profile import Application
-from chandlery.bench.workload.scenario import External
-from chandlery.common.documents import Unreadable
-from chandlery.common.endpoints import endpoint_url
+from chandlery.bench.workload.scenario import ExternalChain
+from chandlery.common.documents import UnreadableInputError
+from chandlery.common.endpoints import parse_endpoint_url
 from chandlery.common.processes.children import why_needs_shell
-from chandlery.common.showing import shown_text, shown_url
+from chandlery.common.showing import redact_url, redact_urls_in_text
 
 if TYPE_CHECKING:
     from chandlery.bench.workload.sites import Site
@@ -64,16 +68,16 @@ CENTRAL_RUNGS = (
     "multi-region",
 )
 """The names of the centralized topologies that can be benchmark targets."""
-COUNT = re.compile(r"-(web|replicas|followers|size)-([0-9]{1,9})(?=-|$)")
+COUNT_SUFFIX = re.compile(r"-(web|replicas|followers|size)-([0-9]{1,9})(?=-|$)")
 SIZE_MAX = 64
-BLOCK_TIME = re.compile(r"-blocks-([0-9]{1,9})ms(?=-|$)")
+BLOCK_TIME_SUFFIX = re.compile(r"-blocks-([0-9]{1,9})ms(?=-|$)")
 BLOCK_TIME_MS_MIN, BLOCK_TIME_MS_MAX = 200, 3_600_000  # the limits of `network up`
-VALIDATORS = re.compile(
+VALIDATORS_PATTERN = re.compile(
     r"validators-([1-9][0-9]*)((?:-(?:pyevm|native|plain|proven))*)"
 )
-PROVEN = "proven"
+PROVEN_OPTION = "proven"
 VALIDATORS_MAX = 64  # the same limit as in `chandlery init`
-DETECTION = re.compile(r"(.+)-detect-([1-9][0-9]{0,3})s")
+DETECTION_SUFFIX = re.compile(r"(.+)-detect-([1-9][0-9]{0,3})s")
 # The shortest failure detection timeout, in seconds, that each topology supports.
 # Topologies without health checks are not listed.
 SHORTEST_DETECTION_S = {
@@ -81,11 +85,11 @@ SHORTEST_DETECTION_S = {
     **dict.fromkeys(("replicated", "cached", "cdn", "redundant", "multi-region"), 20),
 }
 LONGEST_DETECTION_S = 600
-REMOTE = re.compile(
+REMOTE_PATTERN = re.compile(
     r"(?:([a-zA-Z0-9][a-zA-Z0-9.-]{0,39}):)?(chain|central|service)=(.+)"
 )
 # Matches HOST:PORT, which is a URL that lacks its http:// prefix.
-ADDRESS = re.compile(r"[\w.-]+:[0-9]+(,.*)?")
+ADDRESS_PATTERN = re.compile(r"[\w.-]+:[0-9]+(,.*)?")
 _COUNTS_HINT = (
     " (a name may end in -web-N, -replicas-N, -followers-N, -size-N, -blocks-Nms and "
     "-detect-Ns)"
@@ -115,7 +119,7 @@ class TargetSpec:
     options: tuple[str, ...] = ()
     accounts: str = ""
     detection_s: int = 0
-    declared: External | None = None
+    declared: ExternalChain | None = None
     web: int = 0
     replicas: int = 0
     followers: int = 0
@@ -124,27 +128,27 @@ class TargetSpec:
     application: Application | None = field(default=None, repr=False)
 
     @property
-    def world(self) -> str:
+    def backend(self) -> str:
         """The backend, "chain" or "central". It is "" for the synthetic target."""
         if self.is_remote:
-            match = REMOTE.fullmatch(self.text)
+            match = REMOTE_PATTERN.fullmatch(self.text)
             return "chain" if match is None or match[2] == "chain" else "central"
         return {"validators": "chain", "central": "central"}.get(self.kind, "")
 
     @property
     def is_service_url(self) -> bool:
         """Whether the target is a user's service that is given by URL."""
-        return self.kind == "url" and self.world == "central"
+        return self.kind == "url" and self.backend == "central"
 
     @property
-    def rung(self) -> str:
+    def topology(self) -> str:
         """The name of a local centralized topology, without counts or a timeout."""
-        return COUNT.sub("", self.text.partition("-detect-")[0])
+        return COUNT_SUFFIX.sub("", self.text.partition("-detect-")[0])
 
     @property
-    def shown(self) -> str:
+    def redacted_text(self) -> str:
         """The `--target` argument with URL secrets hidden, safe to store or print."""
-        where = ",".join(map(shown_url, self.where.split(",")))
+        where = ",".join(map(redact_url, self.where.split(",")))
         if self.kind != "url" or where == self.where:
             return self.text
         return f"{self.text.partition('=')[0]}={where}"
@@ -159,25 +163,28 @@ def parse_target(text: str) -> TargetSpec:
     """Parse a `--target` value. Raises BenchError, listing valid ones, if it is
     unknown.
     """
-    if (match := DETECTION.fullmatch(text)) and not REMOTE.fullmatch(text):
-        return _timed(text, parse_target(match[1]), int(match[2]))
-    if COUNT.search(text) and not REMOTE.fullmatch(text):
-        return _counted(text)
-    if (match := BLOCK_TIME.search(text)) and not REMOTE.fullmatch(text):
+    if (match := DETECTION_SUFFIX.fullmatch(text)) and not REMOTE_PATTERN.fullmatch(
+        text
+    ):
+        return _with_detection_timeout(text, parse_target(match[1]), int(match[2]))
+    if COUNT_SUFFIX.search(text) and not REMOTE_PATTERN.fullmatch(text):
+        return _parse_with_counts(text)
+    if (match := BLOCK_TIME_SUFFIX.search(text)) and not REMOTE_PATTERN.fullmatch(text):
         return _with_block_time(text, int(match[1]))
     if text == "synthetic":
         return TargetSpec(text, text, "synthetic")
     if text in CENTRAL_RUNGS:
         return TargetSpec(text, text, "central")
-    if match := VALIDATORS.fullmatch(text):
-        return _chain(text, int(match[1]), tuple(match[2].split("-")[1:]))
-    if match := REMOTE.fullmatch(text):
-        return _remote(text, match[1], match[2], match[3])
-    known = [*CENTRAL_RUNGS, "validators-N", "synthetic"]
+    if match := VALIDATORS_PATTERN.fullmatch(text):
+        return _parse_chain(text, int(match[1]), tuple(match[2].split("-")[1:]))
+    if match := REMOTE_PATTERN.fullmatch(text):
+        return _parse_remote(text, match[1], match[2], match[3])
+    known_names = [*CENTRAL_RUNGS, "validators-N", "synthetic"]
     raise BenchError(
-        f"there is no target {shown(text)}; there are: {', '.join(known)}, "
+        f"there is no target {format_redacted_value(text)}; there are: "
+        f"{', '.join(known_names)}, "
         f"chain=URL, service=URL, chain=DESCRIPTOR and central=DESCRIPTOR"
-        f"{nearest(text, known)}"
+        f"{suggest_closest_name(text, known_names)}"
         f"{_COUNTS_HINT if re.search('-[a-z]+-?[0-9]', text) else ''}"
     )
 
@@ -207,7 +214,7 @@ def _why_not_runnable(spec: TargetSpec) -> str:
     return ""
 
 
-def across_sites(texts: Iterable[str]) -> tuple[str, ...]:
+def with_multi_region(texts: Iterable[str]) -> tuple[str, ...]:
     """Replace `redundant` with `multi-region` in a list of target names. This is used
     with `--sites`, so that the centralized shop spans several sites as the chain does.
     """
@@ -217,7 +224,7 @@ def across_sites(texts: Iterable[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(spread))
 
 
-def is_started_here(text: str) -> bool:
+def is_local_target(text: str) -> bool:
     """Return whether `text` names a valid target that the benchmark starts itself."""
     try:
         return not parse_target(text).is_remote
@@ -225,10 +232,10 @@ def is_started_here(text: str) -> bool:
         return False
 
 
-def _timed(text: str, spec: TargetSpec, seconds: int) -> TargetSpec:
+def _with_detection_timeout(text: str, spec: TargetSpec, seconds: int) -> TargetSpec:
     """Return the target with its failure detection timeout set."""
-    shortest_s = SHORTEST_DETECTION_S.get(spec.rung, 1)
-    is_timed = spec.kind == "validators" or spec.rung in SHORTEST_DETECTION_S
+    shortest_s = SHORTEST_DETECTION_S.get(spec.topology, 1)
+    is_timed = spec.kind == "validators" or spec.topology in SHORTEST_DETECTION_S
     if not is_timed or spec.detection_s:
         raise BenchError(f"'{text}': {spec.text} has no detection timer to set")
     if spec.kind == "central" and not shortest_s <= seconds <= LONGEST_DETECTION_S:
@@ -241,7 +248,7 @@ def _timed(text: str, spec: TargetSpec, seconds: int) -> TargetSpec:
 
 def _with_block_time(text: str, block_time_ms: int) -> TargetSpec:
     """Parse a name such as `validators-4-blocks-250ms`."""
-    spec = parse_target(BLOCK_TIME.sub("", text, count=1))
+    spec = parse_target(BLOCK_TIME_SUFFIX.sub("", text, count=1))
     if spec.kind != "validators" or spec.block_time_ms:
         raise BenchError(f"'{text}': only a chain takes -blocks-Nms, and only once")
     if not BLOCK_TIME_MS_MIN <= block_time_ms <= BLOCK_TIME_MS_MAX:
@@ -252,83 +259,88 @@ def _with_block_time(text: str, block_time_ms: int) -> TargetSpec:
     return replace(spec, text=text, name=text, block_time_ms=block_time_ms)
 
 
-def _counted(text: str) -> TargetSpec:
+def _parse_with_counts(text: str) -> TargetSpec:
     """Parse a name with counts, such as `replicated-web-4-replicas-3`."""
-    spec = parse_target(COUNT.sub("", text))
+    spec = parse_target(COUNT_SUFFIX.sub("", text))
     if spec.detection_s:
         raise BenchError(f"'{text}': -detect-{spec.detection_s}s must come last")
     counts: dict[str, Any] = {}
-    for word, digits in COUNT.findall(text):
-        if word in counts:
-            raise BenchError(f"'{text}' has -{word}-N twice")
-        if reason := _why_not_countable(spec, word):
+    for count_name, digits in COUNT_SUFFIX.findall(text):
+        if count_name in counts:
+            raise BenchError(f"'{text}' has -{count_name}-N twice")
+        if reason := _why_not_countable(spec, count_name):
             raise BenchError(f"'{text}': {reason}")
         low, high = {
             "web": (1, WEB_SERVERS_MAX),
             "replicas": (2, STANDBYS_MAX),
             "followers": (1, VALIDATORS_MAX - spec.validators),
             "size": (1, SIZE_MAX),
-        }[word]
-        counts[word] = int(digits)
-        if not low <= counts[word] <= high:
-            raise BenchError(f"'{text}': -{word}-N must be between {low} and {high}")
+        }[count_name]
+        counts[count_name] = int(digits)
+        if not low <= counts[count_name] <= high:
+            raise BenchError(
+                f"'{text}': -{count_name}-N must be between {low} and {high}"
+            )
     return replace(spec, text=text, name=text, **counts)
 
 
-def _why_not_countable(spec: TargetSpec, word: str) -> str:
-    """Return why a target cannot take the count `word`, or "" if it can."""
+def _why_not_countable(spec: TargetSpec, count_name: str) -> str:
+    """Return why a target cannot take the count `count_name`, or "" if it can."""
     roles = components_of(spec).values()
-    if word == "web" and "balancer" not in roles:
+    if count_name == "web" and "balancer" not in roles:
         return f"{spec.text} has no load balancer; try horizontal-web-N"
-    if word == "replicas" and PRIMARY not in roles:
+    if count_name == "replicas" and PRIMARY not in roles:
         return f"{spec.text} has no standby databases; try replicated-replicas-N"
-    if word == "followers" and spec.kind != "validators":
+    if count_name == "followers" and spec.kind != "validators":
         return "only a chain has followers; try validators-4-followers-N"
-    if word == "followers" and PROVEN in spec.options:
+    if count_name == "followers" and PROVEN_OPTION in spec.options:
         return "the gateway chooses its own nodes, so followers cannot take the reads"
-    if word == "followers" and spec.validators == VALIDATORS_MAX:
+    if count_name == "followers" and spec.validators == VALIDATORS_MAX:
         return f"at most {VALIDATORS_MAX} nodes run here"
     return ""
 
 
-def _chain(text: str, validators: int, options: tuple[str, ...]) -> TargetSpec:
+def _parse_chain(text: str, validators: int, options: tuple[str, ...]) -> TargetSpec:
     if validators > VALIDATORS_MAX:
         raise BenchError(f"'{text}': at most {VALIDATORS_MAX} validators run here")
-    if len({*options} - {"plain", PROVEN}) > 1:
+    if len({*options} - {"plain", PROVEN_OPTION}) > 1:
         raise BenchError(f"'{text}' names two executors: it can have one")
     return TargetSpec(text, text, "validators", validators=validators, options=options)
 
 
-def _remote(text: str, name: str | None, world: str, where: str) -> TargetSpec:
+def _parse_remote(text: str, name: str | None, backend: str, where: str) -> TargetSpec:
     path = Path(where)
-    if world == "service":
-        return _by_url(text, name, world, where)
+    if backend == "service":
+        return _parse_urls(text, name, backend, where)
     if not path.is_file():
-        if "://" in where or ADDRESS.fullmatch(where):
-            return _by_url(text, name, world, where)
+        if "://" in where or ADDRESS_PATTERN.fullmatch(where):
+            return _parse_urls(text, name, backend, where)
         raise BenchError(
             f"'{text}': {path} is not a file; name a descriptor.json or URL"
         )
-    made = re.sub(r"[^a-zA-Z0-9.-]", "-", path.resolve().parent.name)
-    return TargetSpec(text, name or f"{world}-{made}", "descriptor", str(path))
+    default_name = re.sub(r"[^a-zA-Z0-9.-]", "-", path.resolve().parent.name)
+    return TargetSpec(
+        text, name or f"{backend}-{default_name}", "descriptor", str(path)
+    )
 
 
-def _by_url(text: str, name: str | None, world: str, where: str) -> TargetSpec:
+def _parse_urls(text: str, name: str | None, backend: str, where: str) -> TargetSpec:
     """Parse a target that is given as comma-separated node URLs."""
     try:
-        urls = [node_url(endpoint_url(url)) for url in where.split(",")]
-    except Unreadable as error:
-        raise BenchError(f"{world}=URL: {error}") from None
-    if world == "central":
+        urls = [normalize_node_url(parse_endpoint_url(url)) for url in where.split(",")]
+    except UnreadableInputError as error:
+        raise BenchError(f"{backend}=URL: {error}") from None
+    if backend == "central":
         raise BenchError(
-            f"'{shown_text(text)}': a central target is named by its descriptor.json, "
+            f"'{redact_urls_in_text(text)}': a central target is named by its "
+            "descriptor.json, "
             "with its admin.json in the same folder; for a workload, use service=URL"
         )
     if len({url.rstrip("/") for url in urls}) < len(urls):
-        raise BenchError(f"'{shown_text(text)}' names a node twice")
-    place = urlsplit(urls[0]).netloc.rpartition("@")[2]
-    made = f"{world}-{re.sub(r'[^a-zA-Z0-9.-]', '-', place)}"
-    return TargetSpec(text, name or made, "url", ",".join(urls))
+        raise BenchError(f"'{redact_urls_in_text(text)}' names a node twice")
+    host_port = urlsplit(urls[0]).netloc.rpartition("@")[2]
+    default_name = f"{backend}-{re.sub(r'[^a-zA-Z0-9.-]', '-', host_port)}"
+    return TargetSpec(text, name or default_name, "url", ",".join(urls))
 
 
 def parse_targets(texts: tuple[str, ...]) -> list[TargetSpec]:
@@ -360,7 +372,7 @@ def components_of(spec: TargetSpec) -> ComponentRoles:
     """
     match spec.kind:
         case "central":
-            parts = RUNG_COMPONENTS[spec.rung]
+            parts = COMPONENTS_BY_TOPOLOGY[spec.topology]
             if spec.replicas:
                 parts = _with_count(parts, "database", "db", spec.replicas + 1)
             return _with_count(parts, "web", "app", spec.web) if spec.web else parts
@@ -370,7 +382,7 @@ def components_of(spec: TargetSpec) -> ComponentRoles:
         case "synthetic":
             return {"server": "server"}
         case "descriptor":
-            return _described(Path(spec.where))
+            return _descriptor_components(Path(spec.where))
     return {}
 
 
@@ -378,35 +390,37 @@ def _with_count(
     parts: ComponentRoles, role: str, stem: str, count: int
 ) -> ComponentRoles:
     """Replace the components of one role with `count` numbered ones, in their place."""
-    found: dict[str, str] = {}
-    for name, own in parts.items():
-        names = [f"{stem}{n + 1}" for n in range(count)] if own == role else [name]
-        found |= dict.fromkeys(names, own)
-    return found
+    updated: dict[str, str] = {}
+    for name, own_role in parts.items():
+        names = [f"{stem}{n + 1}" for n in range(count)] if own_role == role else [name]
+        updated |= dict.fromkeys(names, own_role)
+    return updated
 
 
-def standing(sites: "Sequence[Site]", specs: Iterable[TargetSpec]) -> list[str]:
+def describe_placements(
+    sites: "Sequence[Site]", specs: Iterable[TargetSpec]
+) -> list[str]:
     """Return one line per target that explains its placement over the sites. Raises
     BenchError if a target cannot span several sites.
     """
-    from chandlery.bench.faults.devices import no_clocks
-    from chandlery.bench.workload.sites import placement
+    from chandlery.bench.faults.devices import why_no_clock_shift
+    from chandlery.bench.workload.sites import place_on_sites
 
-    if (why := no_clocks()) is not None:
-        raise BenchError(f"sites cannot be emulated here: {why}")
-    told = []
+    if (reason := why_no_clock_shift()) is not None:
+        raise BenchError(f"sites cannot be emulated here: {reason}")
+    lines = []
     for spec in specs:
         if spec.is_remote:
             raise BenchError(
                 f"{spec.name} runs elsewhere, so it cannot be spread over sites"
             )
-        if PROVEN in spec.options:
+        if PROVEN_OPTION in spec.options:
             raise BenchError(f"{spec.name}: its one gateway cannot serve several sites")
-        told.append(f"{spec.name}: {placement(sites, components_of(spec)).why}")
-    return told
+        lines.append(f"{spec.name}: {place_on_sites(sites, components_of(spec)).why}")
+    return lines
 
 
-def _described(path: Path) -> ComponentRoles:
+def _descriptor_components(path: Path) -> ComponentRoles:
     descriptor = load_descriptor(path)
     if descriptor.control is None:
         return {}
@@ -416,7 +430,7 @@ def _described(path: Path) -> ComponentRoles:
     )
 
 
-def roles_of(all_parts: Iterable[ComponentRoles]) -> list[str]:
+def distinct_roles(all_parts: Iterable[ComponentRoles]) -> list[str]:
     """Return the distinct component roles of several targets, sorted."""
     roles = {role for parts in all_parts for role in parts.values()}
     return sorted(roles | {STANDBY} if PRIMARY in roles else roles)
@@ -432,8 +446,11 @@ def with_detection(spec: TargetSpec, seconds: int) -> TargetSpec | None:
         return spec
     if spec.is_remote:
         return None
-    plain = parse_target(spec.text.partition("-detect-")[0])
-    if plain.kind != "validators" and plain.rung not in SHORTEST_DETECTION_S:
+    base_spec = parse_target(spec.text.partition("-detect-")[0])
+    if (
+        base_spec.kind != "validators"
+        and base_spec.topology not in SHORTEST_DETECTION_S
+    ):
         return None
-    timed = parse_target(f"{plain.text}-detect-{seconds}s")
+    timed = parse_target(f"{base_spec.text}-detect-{seconds}s")
     return replace(timed, application=spec.application)

@@ -23,36 +23,36 @@ from typing import IO, Any
 
 from aiohttp import web
 
-from chandlery.common.installed import PYTHON_MODULE
+from chandlery.common.installed import RUN_MODULE_COMMAND
 from chandlery.common.ports import free_ports
-from chandlery.common.processes.children import Command, Processes
-from chandlery.common.processes.component import Component, Program
-from chandlery.common.processes.control import CONTROL_SOCKET
+from chandlery.common.processes.children import Command, ProcessManager
+from chandlery.common.processes.component import Component, SimpleServer
+from chandlery.common.processes.control import CONTROL_SOCKET_FILE
 from chandlery.common.processes.descriptor import publish_target
-from chandlery.common.processes.meter import Meter
+from chandlery.common.processes.meter import ResourceMeter
 from chandlery.common.processes.supervisor import AlwaysRestart, ComponentSupervisor
 
-SERVE = "--serve"
+SERVE_FLAG = "--serve"
 PRICE = 100
-DESIGNS = 12
+DESIGN_COUNT = 12
 
 # Errors are injected in a cycle of this many orders. For example, the n-th new order is
-# lost if n % PERIOD equals LOST.
-PERIOD = 40
+# lost if n % ANOMALY_PERIOD equals LOST_POSITION.
+ANOMALY_PERIOD = 40
 # Position in the error cycle of an order that is acknowledged but never stored.
-LOST = 7
+LOST_POSITION = 7
 # Position in the error cycle of an order that is acknowledged and stored twice.
-DUPLICATED = 17
+DUPLICATED_POSITION = 17
 # Position in the error cycle of an order that is stored, but whose connection is
 # dropped before the response on every attempt.
-ORPHANED = 27
+ORPHANED_POSITION = 27
 # Position in the error cycle of an order that is not stored, and whose connection is
 # dropped on every attempt.
-VANISHED = 37
+VANISHED_POSITION = 37
 
 
 @dataclass(frozen=True, slots=True)
-class Truth:
+class SyntheticSettings:
     """The synthetic target's configuration.
 
     Latency is log-normal with `latency_median_ms` and `latency_sigma`. `plants` turns
@@ -69,31 +69,31 @@ class Truth:
     stall_every_s: float = 0.0
     stall_ms: float = 0.0
 
-    def plant(self, arrival: int) -> str:
+    def anomaly_for(self, arrival: int) -> str:
         """Return the error to inject into the n-th new order (n = `arrival`), or ""."""
         if not self.plants:
             return ""
         return {
-            LOST: "lost",
-            DUPLICATED: "duplicated",
-            ORPHANED: "orphaned",
-            VANISHED: "vanished",
-        }.get(arrival % PERIOD, "")
+            LOST_POSITION: "lost",
+            DUPLICATED_POSITION: "duplicated",
+            ORPHANED_POSITION: "orphaned",
+            VANISHED_POSITION: "vanished",
+        }.get(arrival % ANOMALY_PERIOD, "")
 
 
-class Delays:
+class LatencySequence:
     """A seeded sequence of random latencies in milliseconds."""
 
-    def __init__(self, truth: Truth) -> None:
-        self._truth = truth
+    def __init__(self, truth: SyntheticSettings) -> None:
+        self._settings = truth
         self._random = Random(truth.seed)
 
     def next_ms(self) -> float:
         """Return the next latency, or 0 if none is configured."""
-        if self._truth.latency_median_ms <= 0:
+        if self._settings.latency_median_ms <= 0:
             return 0.0
-        factor = self._random.lognormvariate(0.0, self._truth.latency_sigma)
-        return self._truth.latency_median_ms * factor
+        factor = self._random.lognormvariate(0.0, self._settings.latency_sigma)
+        return self._settings.latency_median_ms * factor
 
 
 class OrderQueue:
@@ -101,40 +101,40 @@ class OrderQueue:
     It works off the orders that it was due to serve during a stall when the stall ends.
     """
 
-    def __init__(self, truth: Truth) -> None:
-        self._truth = truth
+    def __init__(self, truth: SyntheticSettings) -> None:
+        self._settings = truth
         self._random = Random(f"{truth.seed}/stalls")
         self._free_at_s = 0.0
         self._stall: tuple[float, float] | None = None
 
     def served_at_s(self, now_s: float) -> float:
         """Return when an order that arrives at `now_s` is served."""
-        truth, start_s = self._truth, max(self._free_at_s, now_s)
-        self._free_at_s = start_s + 1 / truth.orders_per_s_max
-        if not truth.stall_every_s:
+        settings, start_s = self._settings, max(self._free_at_s, now_s)
+        self._free_at_s = start_s + 1 / settings.orders_per_s_max
+        if not settings.stall_every_s:
             return start_s
         begin_s, end_s = self._stall or (now_s, now_s)
         while end_s <= start_s:
-            begin_s = end_s + self._random.expovariate(1 / truth.stall_every_s)
-            end_s = begin_s + self._random.uniform(0, truth.stall_ms / 1000)
+            begin_s = end_s + self._random.expovariate(1 / settings.stall_every_s)
+            end_s = begin_s + self._random.uniform(0, settings.stall_ms / 1000)
         self._stall = begin_s, end_s
         return end_s if begin_s <= start_s else start_s
 
 
-class Shop:
+class FakeShop:
     """The fake shop's orders, kept in memory and on disk, with deliberate errors."""
 
-    def __init__(self, folder: Path, truth: Truth) -> None:
-        self._truth = truth
-        self._delays = Delays(truth)
+    def __init__(self, folder: Path, truth: SyntheticSettings) -> None:
+        self._settings = truth
+        self._delays = LatencySequence(truth)
         self._orders_path = folder / "orders.jsonl"
         self.orders: list[dict[str, Any]] = []
         if self._orders_path.exists():
             lines = self._orders_path.read_text().splitlines()
             self.orders = [json.loads(line) for line in lines]
-        self._answers = {o["reference"]: o for o in self.orders}
-        self._plants: dict[str, str] = {}
-        self._arrivals = 0
+        self._response_by_reference = {o["reference"]: o for o in self.orders}
+        self._anomaly_by_reference: dict[str, str] = {}
+        self._arrival_count = 0
         self._queue = OrderQueue(truth)
         self._file: IO[str] = self._orders_path.open("a")
         self._log: IO[str] = (folder / "truth.jsonl").open("a")
@@ -144,7 +144,7 @@ class Shop:
         duration. `reference` is set only for orders.
         """
         began_ns, ms = time.monotonic_ns(), self._delays.next_ms()
-        if reference and self._truth.orders_per_s_max:
+        if reference and self._settings.orders_per_s_max:
             ms += self._queue.served_at_s(began_ns / 1e9) * 1000 - began_ns / 1e6
         if ms:
             await asyncio.sleep(ms / 1000)
@@ -164,24 +164,31 @@ class Shop:
         self._log.write(json.dumps(data) + "\n")
         self._log.flush()
 
-    def plant_for(self, reference: str) -> str:
+    def anomaly_for_reference(self, reference: str) -> str:
         """Return the error to inject into the order with this reference, or "". Every
         retry of the order gets the same error.
         """
-        if reference not in self._plants:
-            self._plants[reference] = self._truth.plant(self._arrivals)
-            self._arrivals += 1
-            if self._plants[reference]:
-                self.log({"plant": self._plants[reference], "reference": reference})
-        return self._plants[reference]
+        if reference not in self._anomaly_by_reference:
+            self._anomaly_by_reference[reference] = self._settings.anomaly_for(
+                self._arrival_count
+            )
+            self._arrival_count += 1
+            if self._anomaly_by_reference[reference]:
+                self.log(
+                    {
+                        "plant": self._anomaly_by_reference[reference],
+                        "reference": reference,
+                    }
+                )
+        return self._anomaly_by_reference[reference]
 
-    def place(self, body: dict[str, Any], plant: str) -> dict[str, Any]:
+    def place_order(self, body: dict[str, Any], plant: str) -> dict[str, Any]:
         """Store an order and return the response body. `plant` names the error to
         inject, if any.
         """
-        known = self._answers.get(body["reference"])
-        if known is not None:
-            return known
+        previous_response = self._response_by_reference.get(body["reference"])
+        if previous_response is not None:
+            return previous_response
         copies = {"lost": 0, "vanished": 0, "duplicated": 2}.get(plant, 1)
         order = {
             "id": str(len(self.orders) + 1),
@@ -197,23 +204,23 @@ class Shop:
             self._file.write(json.dumps(stored) + "\n")
         self._file.flush()
         if plant != "vanished":
-            self._answers[body["reference"]] = order
+            self._response_by_reference[body["reference"]] = order
         return order
 
 
-def make_app(shop: Shop) -> web.Application:
+def make_app(shop: FakeShop) -> web.Application:
     """Return the synthetic shop's web application."""
     app = web.Application()
 
     async def catalogue(request: web.Request) -> web.Response:
         await shop.delay("browse")
-        return web.json_response({"designs": DESIGNS, "price": PRICE})
+        return web.json_response({"designs": DESIGN_COUNT, "price": PRICE})
 
-    async def place(request: web.Request) -> web.Response:
+    async def place_order(request: web.Request) -> web.Response:
         body = await request.json()
-        plant = shop.plant_for(body["reference"])
+        plant = shop.anomaly_for_reference(body["reference"])
         await shop.delay("place_order", body["reference"])
-        order = shop.place(body, plant)
+        order = shop.place_order(body, plant)
         if plant in ("orphaned", "vanished"):
             if request.transport is not None:
                 request.transport.abort()
@@ -232,7 +239,7 @@ def make_app(shop: Shop) -> web.Application:
         return web.json_response({"orders": shop.orders})
 
     app.router.add_get("/catalogue", catalogue)
-    app.router.add_post("/orders", place)
+    app.router.add_post("/orders", place_order)
     app.router.add_get("/orders/{id}", track)
     app.router.add_get("/profile", profile)
     app.router.add_put("/profile", profile)
@@ -240,9 +247,9 @@ def make_app(shop: Shop) -> web.Application:
     return app
 
 
-def serve_shop(folder: Path, port: int, truth: Truth) -> None:
+def serve_shop(folder: Path, port: int, truth: SyntheticSettings) -> None:
     """Serve until killed."""
-    shop = Shop(folder, truth)
+    shop = FakeShop(folder, truth)
 
     async def tell_ready(app: web.Application) -> None:
         shop.log({"serving": True, "at": time.monotonic_ns()})
@@ -260,22 +267,26 @@ def serve_shop(folder: Path, port: int, truth: Truth) -> None:
     )
 
 
-class _Server(Program):
+class _Server(SimpleServer):
     """The synthetic server's process, which is ready once it accepts connections."""
 
-    def __init__(self, folder: Path, truth: Truth) -> None:
+    def __init__(self, folder: Path, truth: SyntheticSettings) -> None:
         self.port = free_ports(1)[0]
-        planted = json.dumps(asdict(truth))
-        words = (SERVE, str(folder), str(self.port), planted)
-        argv = (*PYTHON_MODULE, "chandlery.bench.targets.synthetic_target", *words)
+        settings_json = json.dumps(asdict(truth))
+        arguments = (SERVE_FLAG, str(folder), str(self.port), settings_json)
+        argv = (
+            *RUN_MODULE_COMMAND,
+            "chandlery.bench.targets.synthetic_target",
+            *arguments,
+        )
         command = Command(argv, log=folder / "server.log")
         super().__init__("server", command, f"127.0.0.1:{self.port}")
 
     async def is_ready(self) -> bool:
-        return await _accepts(self.port)
+        return await _accepts_connection(self.port)
 
 
-async def _accepts(port: int) -> bool:
+async def _accepts_connection(port: int) -> bool:
     try:
         _, writer = await asyncio.open_connection("127.0.0.1", port)
     except OSError:
@@ -286,19 +297,21 @@ async def _accepts(port: int) -> bool:
     return True
 
 
-async def supervise(folder: Path, truth: Truth) -> None:
+async def supervise(folder: Path, truth: SyntheticSettings) -> None:
     """Run the target until it is told to stop."""
     server = _Server(folder, truth)
-    meter = Meter(str(folder))
-    supervisor = ComponentSupervisor(Processes(meter.on_death), meter, AlwaysRestart())
-    supervisor.adopt(Component("server", "server", [server]))
+    meter = ResourceMeter(str(folder))
+    supervisor = ComponentSupervisor(
+        ProcessManager(meter.on_process_exit), meter, AlwaysRestart()
+    )
+    supervisor.register(Component("server", "server", [server]))
     await supervisor.supervise(
-        folder / CONTROL_SOCKET, lambda: _publish(folder, server.port)
+        folder / CONTROL_SOCKET_FILE, lambda: _publish_descriptor(folder, server.port)
     )
     (folder / "descriptor.json").unlink(missing_ok=True)
 
 
-def _publish(folder: Path, port: int) -> None:
+def _publish_descriptor(folder: Path, port: int) -> None:
     publish_target(
         folder,
         "central",
@@ -312,9 +325,13 @@ def _publish(folder: Path, port: int) -> None:
 
 
 if __name__ == "__main__":
-    if sys.argv[1] == SERVE:
+    if sys.argv[1] == SERVE_FLAG:
         where, port, planted = sys.argv[2:]
-        serve_shop(Path(where), int(port), Truth(**json.loads(planted)))
+        serve_shop(Path(where), int(port), SyntheticSettings(**json.loads(planted)))
     else:
-        told = Truth(**json.loads(sys.argv[2])) if len(sys.argv) > 2 else Truth()
+        told = (
+            SyntheticSettings(**json.loads(sys.argv[2]))
+            if len(sys.argv) > 2
+            else SyntheticSettings()
+        )
         asyncio.run(supervise(Path(sys.argv[1]).resolve(), told))

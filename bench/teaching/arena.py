@@ -15,18 +15,18 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 from chandlery.bench.cli import ARENA_TARGETS
-from chandlery.bench.errors import BenchError, Exit
-from chandlery.bench.live.failures import Failures
-from chandlery.bench.live.server import Rate, shown_live
+from chandlery.bench.errors import BenchError, ExitCode
+from chandlery.bench.live.failures import BackgroundErrors
+from chandlery.bench.live.server import ArrivalRate, serve_live_page
 from chandlery.bench.progress import Terminal
-from chandlery.bench.results.folder import RunFolder, folder_for, write_json
+from chandlery.bench.results.folder import RunFolder, command_results_folder, write_json
 from chandlery.bench.running.session import (
     SteadyLoad,
     SteadySession,
     run_loop,
     steady_load,
 )
-from chandlery.bench.targets.spec import parse_targets, standing
+from chandlery.bench.targets.spec import describe_placements, parse_targets
 
 MINUTES_MAX = 600
 PERIOD_S = 0.5
@@ -38,25 +38,25 @@ def run(arguments: argparse.Namespace) -> int:
     specs = parse_targets(targets)
     if any(spec.is_remote for spec in specs):
         raise BenchError("the arena breaks what it shows: name targets that it starts")
-    if not 0 < arguments.visits <= Rate.most:
-        raise BenchError(f"--visits is at most {Rate.most:g} per second")
+    if not 0 < arguments.visits <= ArrivalRate.most:
+        raise BenchError(f"--visits is at most {ArrivalRate.most:g} per second")
     if not 0 < arguments.minutes <= MINUTES_MAX:
         raise BenchError(f"--minutes is between 1 and {MINUTES_MAX}")
     terminal = Terminal()
     if arguments.sites:
         from chandlery.bench.workload.sites import sites_of
 
-        for line in standing(sites_of(arguments.sites), specs):
-            terminal.say(line)
-    folder = RunFolder(folder_for("arena", None, Path(arguments.out)))
-    Rate(arguments.visits).write(folder.path)
+        for line in describe_placements(sites_of(arguments.sites), specs):
+            terminal.print_line(line)
+    folder = RunFolder(command_results_folder("arena", None, Path(arguments.out)))
+    ArrivalRate(arguments.visits).write(folder.path)
     run_loop(
         run_arena(targets, folder, arguments.minutes, terminal, sites=arguments.sites)
     )
-    return Exit.OK
+    return ExitCode.OK
 
 
-class Door:
+class AdmissionFilter:
     """A filter that admits a random fraction of the planned client sessions. All
     instances use the same random seed, so every target gets the same sessions.
     """
@@ -79,21 +79,23 @@ async def run_arena(
     """Start all targets, and keep them under load for `minutes` minutes. The load
     follows the arrival rate that the user sets on the live web page.
     """
-    doors = [Door(Rate.read(folder.path).share) for _ in targets]
+    admission_filters = [
+        AdmissionFilter(ArrivalRate.read(folder.path).share) for _ in targets
+    ]
     are_open = asyncio.Event()
     async with AsyncExitStack() as stack:
         page = await stack.enter_async_context(AsyncExitStack())
-        await page.enter_async_context(shown_live(folder.path, terminal))
+        await page.enter_async_context(serve_live_page(folder.path, terminal))
         sessions: list[SteadySession] = []
-        for name, door in zip(targets, doors, strict=True):
+        for name, door in zip(targets, admission_filters, strict=True):
             terminal.prefix = f"{name}: "
-            samples, load_s = folder.trial(name, 1), minutes * 60.0
+            samples, load_s = folder.trial_folder(name, 1), minutes * 60.0
             load = SteadyLoad(
-                *(name, samples, load_s, Rate.most),
+                *(name, samples, load_s, ArrivalRate.most),
                 has_cgroups=True,
                 sites=sites,
-                comes=door,
-                doors=are_open,
+                should_run=door,
+                start_signal=are_open,
             )
             session = await stack.enter_async_context(steady_load(load, terminal))
             cgroups = session.running.equipment.cgroups
@@ -109,13 +111,13 @@ async def run_arena(
         stack.push_async_callback(page.aclose)
         terminal.prefix = ""
         are_open.set()
-        terminal.say("all are selling; Ctrl-C ends it")
-        failures = [Failures(session.folder) for session in sessions]
+        terminal.print_line("all are selling; Ctrl-C ends it")
+        failures = [BackgroundErrors(session.folder) for session in sessions]
         for _ in range(int(minutes * 60 / PERIOD_S)):
-            for door in doors:
-                door.share = Rate.read(folder.path).share
+            for door in admission_filters:
+                door.share = ArrivalRate.read(folder.path).share
             for session, failed in zip(sessions, failures, strict=True):
-                session.show()
+                session.update_live_files()
                 if session.failure is not None:
                     failed.report("Simulating the shoppers", session.failure)
             await asyncio.sleep(PERIOD_S)

@@ -11,7 +11,7 @@ from dataclasses import asdict
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.workload.profile import WorkloadProfile
-from chandlery.bench.workload.settings import Tables, completed
+from chandlery.bench.workload.settings import Tables, with_defaults
 from chandlery.bench.workload.shop import SHOP
 
 
@@ -25,17 +25,19 @@ def with_workload(
             f"{where}.past_orders: no effect with --workload; fill the target in the "
             "workload's setup"
         )
-    tables = completed(own, where) | {"past_orders": 0}
+    tables = with_defaults(own, where) | {"past_orders": 0}
     if "session" not in written:
-        tables["session"] = _sessions(tables["session"], workload)
+        tables["session"] = _adapt_sessions(tables["session"], workload)
     if "load" in tables and "load" not in written:
-        loads = [_load(load, workload) for load in tables["load"]]
+        loads = [_adapt_load(load, workload) for load in tables["load"]]
         tables["load"] = [load for load in loads if load.get("steps") != []]
     # The round trip through JSON converts tuples to lists, which TOML needs.
     return tables | {"workload": json.loads(json.dumps(asdict(workload)))}
 
 
-def _sessions(shipped: Sequence[Tables], workload: WorkloadProfile) -> list[Tables]:
+def _adapt_sessions(
+    shipped: Sequence[Tables], workload: WorkloadProfile
+) -> list[Tables]:
     """Return one kind of session per operation. If the shipped sessions only write, so
     do these.
     """
@@ -47,7 +49,7 @@ def _sessions(shipped: Sequence[Tables], workload: WorkloadProfile) -> list[Tabl
     ]
 
 
-def _load(shipped: Tables, workload: WorkloadProfile) -> Tables:
+def _adapt_load(shipped: Tables, workload: WorkloadProfile) -> Tables:
     """Translate a shipped load that only writes, or only reads."""
     if "steps" not in shipped:
         return shipped

@@ -14,24 +14,24 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.errors import BenchError, reading
+from chandlery.bench.errors import BenchError, converting_read_errors
 from chandlery.common.documents import did_you_mean, parse_json, read_json
 from chandlery.common.ethereum.keccak import keccak256
 from chandlery.node.devchain.sources.interfaces import (
+    AbiDecoder,
     AbiEntry,
-    Interface,
-    printable,
-    shown,
+    escape_control_characters,
+    format_value,
 )
 from chandlery.node.devchain.sources.project import (
     ContractNotFound,
     Project,
     project_root,
 )
-from chandlery.node.devchain.sources.source_map import Compiled, SourcesError
+from chandlery.node.devchain.sources.source_map import CompiledContract, SourcesError
 from chandlery.node.execution import calls as evm
 from chandlery.node.testing import abi as codec
-from chandlery.node.testing.calls import bind
+from chandlery.node.testing.calls import bind_arguments
 from chandlery.node.testing.events import decode_declared
 
 Abi = list[Mapping[str, Any]]
@@ -65,7 +65,7 @@ class Artifact:
             )
         constructors = [item for item in self.abi if item.get("type") == "constructor"]
         overloads = constructors[:1] or [NO_CONSTRUCTOR]
-        _, encoded = _bind(self.name, overloads, arguments, named)
+        _, encoded = _bind_arguments(self.name, overloads, arguments, named)
         return bytes.fromhex(self.creation) + encoded
 
 
@@ -74,13 +74,13 @@ def find_artifact(name: str, folder: Path) -> Artifact:
     searched first, and then the project that contains it. Raises BenchError.
     """
     try:
-        found = _find(str(name), folder.absolute())
+        artifact = _find(str(name), folder.absolute())
     except SourcesError as error:
         raise BenchError(str(error)) from None
-    return Artifact(found.name, list(found.abi), found.creation)
+    return Artifact(artifact.name, list(artifact.abi), artifact.creation)
 
 
-def _find(name: str, folder: Path) -> Compiled:
+def _find(name: str, folder: Path) -> CompiledContract:
     root, path = project_root(folder), name.partition(":")[0]
     if not (folder / path).is_file() and (root / path).is_file():
         return Project(root).find(name)
@@ -98,12 +98,12 @@ def read_abi(abi: Sequence[Any] | str | Path, folder: Path) -> Abi:
     """
     document: Any = abi
     if isinstance(abi, str) and abi.lstrip().startswith(("[", "{")):
-        with reading():
+        with converting_read_errors():
             document = parse_json(abi, "the ABI")
     elif isinstance(abi, str | Path):
         document, file = None, folder / abi
         if file.suffix in (".json", ".abi") and file.is_file():
-            with reading():
+            with converting_read_errors():
                 document = read_json(file)
         if not isinstance(document, list) and "abi" not in (document or ()):
             return find_artifact(str(abi), folder).abi
@@ -112,7 +112,7 @@ def read_abi(abi: Sequence[Any] | str | Path, folder: Path) -> Abi:
     if not isinstance(entries, list | tuple):
         raise BenchError(problem)
     try:
-        Interface(entries)
+        AbiDecoder(entries)
     except (AttributeError, LookupError, TypeError):
         raise BenchError(problem) from None
     return list(entries)
@@ -154,7 +154,7 @@ class Contract:
     """
 
     def __init__(self, address: Any, abi: Sequence[Any], name: str = "") -> None:
-        self.address = str(codec.address_of(address))
+        self.address = str(codec.to_address(address))
         self._abi: Abi = list(abi)
         self._name = name or "the contract"
         self._functions: dict[str, _Function] = {}
@@ -172,20 +172,24 @@ class Contract:
 
     def __getitem__(self, name: str) -> Callable[..., ContractCall]:
         if (function := self._functions.get(name)) is None:
-            overloads = _declared(self, "function", name, AttributeError)
+            overloads = _matching_abi_entries(self, "function", name, AttributeError)
             function = self._functions[name] = _Function(self, overloads)
         return function
 
 
-def _declared(contract: Contract, kind: str, name: str, error: type[Exception]) -> Abi:
+def _matching_abi_entries(
+    contract: Contract, kind: str, name: str, error: type[Exception]
+) -> Abi:
     """Return the ABI entries that have this name or signature, or raise `error`."""
     items = [item for item in contract._abi if item.get("type", "function") == kind]
-    found = [at for at in items if name in (at.get("name"), AbiEntry.of(at).signature)]
-    if not found:
+    entries = [
+        at for at in items if name in (at.get("name"), AbiEntry.from_json(at).signature)
+    ]
+    if not entries:
         names = {str(item.get("name")) for item in items}
         hint = did_you_mean(name, names) if names else f"its ABI declares no {kind}s"
         raise error(f"{contract._name} has no {kind} {name}; {hint}")
-    return found
+    return entries
 
 
 class _Function:
@@ -195,8 +199,8 @@ class _Function:
         self._to = bytes.fromhex(contract.address[2:])
         self._abi = contract._abi
         self._overloads = overloads
-        self._entry = AbiEntry.of(overloads[0])
-        self._selector = _digest(self._entry)[:4]
+        self._entry = AbiEntry.from_json(overloads[0])
+        self._selector = _signature_hash(self._entry)[:4]
         # The general encoder takes longer than signing, so common types bypass it.
         encoders = [_word_encoder(value.kind) for value in self._entry.inputs]
         is_simple = len(overloads) == 1 and all(encoders)
@@ -209,47 +213,47 @@ class _Function:
             if None not in words:
                 data = self._selector + b"".join(filter(None, words))
                 return ContractCall(self._to, data, entry.name, self._abi, entry)
-        entry, encoded = _bind(entry.name, self._overloads, arguments, named)
-        data = _digest(entry)[:4] + encoded
+        entry, encoded = _bind_arguments(entry.name, self._overloads, arguments, named)
+        data = _signature_hash(entry)[:4] + encoded
         return ContractCall(self._to, data, entry.name, self._abi, entry)
 
 
-def _digest(entry: AbiEntry) -> bytes:
+def _signature_hash(entry: AbiEntry) -> bytes:
     return keccak256(entry.signature.encode())
 
 
-def _bind(
+def _bind_arguments(
     title: str,
     overloads: Sequence[Mapping[str, Any]],
     arguments: Sequence[Any],
-    named: Mapping[str, Any],
+    keywords: Mapping[str, Any],
 ) -> tuple[AbiEntry, bytes]:
     """Return the overload that fits the arguments, and the encoded arguments."""
-    arguments, named = list(arguments), dict(named)
+    arguments, keywords = list(arguments), dict(keywords)
     kinds: dict[int | str, set[str]] = {}
     for item in overloads:
-        for position, value in enumerate(AbiEntry.of(item).inputs):
+        for position, value in enumerate(AbiEntry.from_json(item).inputs):
             kinds.setdefault(position, set()).add(value.kind)
             kinds.setdefault(value.name, set()).add(value.kind)
     # An idempotency key is hex text, and also fits a parameter of type uint256.
     given: list[tuple[Any, Any]] = [(arguments, at) for at in range(len(arguments))]
-    for values, at in [*given, *((named, name) for name in named)]:
-        if kinds.get(at) == {"uint256"} and (key := _key_word(values[at])):
+    for values, at in [*given, *((keywords, name) for name in keywords)]:
+        if kinds.get(at) == {"uint256"} and (key := _encode_key_word(values[at])):
             values[at] = int.from_bytes(key)
-    bound = bind(title, overloads, arguments, named)
+    bound = bind_arguments(title, overloads, arguments, keywords)
     if option := next(iter(bound.options), None):
         raise TypeError(
             f"{title} has no parameter {option}; value= and gas= belong to transact(), "
             "and the sender is the user or chain whose transact() you call"
         )
-    return AbiEntry.of(bound.item), bound.arguments
+    return AbiEntry.from_json(bound.item), bound.arguments
 
 
 def _word_encoder(kind: str) -> WordEncoder | None:
     if kind == "address":
-        return _address_word
+        return _encode_address_word
     if kind == "bytes32":
-        return _key_word
+        return _encode_key_word
     if not (kind.startswith("uint") and kind[4:].isdecimal()):
         return None
     end = 1 << int(kind[4:])
@@ -257,39 +261,49 @@ def _word_encoder(kind: str) -> WordEncoder | None:
     def encode(value: Any) -> bytes | None:
         if type(value) is int and 0 <= value < end:
             return value.to_bytes(32)
-        return _key_word(value) if kind == "uint256" and type(value) is str else None
+        return (
+            _encode_key_word(value)
+            if kind == "uint256" and type(value) is str
+            else None
+        )
 
     return encode
 
 
-def _key_word(value: Any) -> bytes | None:
-    if type(value) is str and len(value) == KEY_LENGTH and codec.HEX.fullmatch(value):
+def _encode_key_word(value: Any) -> bytes | None:
+    if (
+        type(value) is str
+        and len(value) == KEY_LENGTH
+        and codec.HEX_PATTERN.fullmatch(value)
+    ):
         return bytes.fromhex(value[2:])
     return None
 
 
-_address_words: dict[str, bytes] = {}
+_address_word_cache: dict[str, bytes] = {}
 
 
-def _address_word(value: Any) -> bytes | None:
+def _encode_address_word(value: Any) -> bytes | None:
     if type(value) is not str:
         return None
-    if (word := _address_words.get(value)) is None:
+    if (word := _address_word_cache.get(value)) is None:
         try:
             word = codec.encode(_ADDRESS, [value])
         except codec.ArgumentError:
             return None
-        if len(_address_words) < CACHED_ADDRESSES_MAX:
-            _address_words[value] = word
+        if len(_address_word_cache) < CACHED_ADDRESSES_MAX:
+            _address_word_cache[value] = word
     return word
 
 
-_ADDRESS = AbiEntry.of({"inputs": [{"type": "address"}]}).inputs
+_ADDRESS = AbiEntry.from_json({"inputs": [{"type": "address"}]}).inputs
 
 
-def _event(contract: Contract, name: str) -> Mapping[str, Any]:
-    first, *others = _declared(contract, "event", name, ValueError)
-    signatures = sorted({AbiEntry.of(item).signature for item in (first, *others)})
+def _find_event(contract: Contract, name: str) -> Mapping[str, Any]:
+    first, *others = _matching_abi_entries(contract, "event", name, ValueError)
+    signatures = sorted(
+        {AbiEntry.from_json(item).signature for item in (first, *others)}
+    )
     if len(signatures) > 1:
         raise ValueError(f"{name} is overloaded: name {' or '.join(signatures)}")
     if first.get("anonymous"):
@@ -299,7 +313,7 @@ def _event(contract: Contract, name: str) -> Mapping[str, Any]:
 
 def event_topic(contract: Contract, name: str) -> str:
     """Return the first log topic of an event, in hex. Raises ValueError."""
-    return "0x" + _digest(AbiEntry.of(_event(contract, name))).hex()
+    return "0x" + _signature_hash(AbiEntry.from_json(_find_event(contract, name))).hex()
 
 
 def decode_event(
@@ -315,7 +329,7 @@ def decode_event(
 def revert_reason(data: bytes, abi: Sequence[Any]) -> str:
     """Return the message, panic or custom error in revert data, or else ""."""
     if reason := evm.revert_reason(data):
-        return printable(reason)
-    if not data or data.startswith(evm.ERROR):
+        return escape_control_characters(reason)
+    if not data or data.startswith(evm.ERROR_SELECTOR):
         return ""
-    return Interface(abi).error(data) or f"unknown error {shown(data)}"
+    return AbiDecoder(abi).error(data) or f"unknown error {format_value(data)}"

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Annotated
 
-from chandlery.common.settings import OneOf, Within
+from chandlery.common.settings import NumberRange, OneOf
 
 BFT = "bft"
 
@@ -12,7 +12,7 @@ BFT = "bft"
 class Consensus:
     """A chain's validator set, from which reports derive whom its users must trust."""
 
-    validators: Annotated[int, Within(1, 10**7)]
+    validators: Annotated[int, NumberRange(1, 10**7)]
     """Number of validators. Required."""
     protocol: Annotated[str, OneOf(BFT, "clique", "raft")] = BFT
     """The consensus protocol. `bft` covers QBFT, IBFT and Tendermint, which tolerate
@@ -29,15 +29,15 @@ class Limits:
     reports in its errors, so declare only those that it enforces in another way.
     """
 
-    batch_calls: Annotated[int, Within(1, 100_000)] | None = None
+    batch_calls: Annotated[int, NumberRange(1, 100_000)] | None = None
     """Maximum number of calls in a JSON-RPC batch. 1 turns batches off."""
-    calls_per_s: Annotated[int, Within(1, 1_000_000)] | None = None
+    calls_per_s: Annotated[int, NumberRange(1, 1_000_000)] | None = None
     """Maximum number of calls per second from one load generator process to one node.
     Each call in a batch counts. Waiting for this limit counts as latency.
     """
-    log_blocks: Annotated[int, Within(1, 10**7)] | None = None
+    log_blocks: Annotated[int, NumberRange(1, 10**7)] | None = None
     """Maximum number of blocks in one `eth_getLogs` query."""
-    pending_per_account: Annotated[int, Within(1, 100_000)] | None = None
+    pending_per_account: Annotated[int, NumberRange(1, 100_000)] | None = None
     """Maximum number of pending transactions per account during the setup."""
 
 

@@ -22,7 +22,7 @@ class Scope(Flag):
     ANY = COMPONENT | SITE | HOST
 
 
-class Tool(Enum):
+class InjectionTool(Enum):
     """The equipment that injects a fault. Results name it by its value."""
 
     SUPERVISOR = "supervisor"
@@ -43,7 +43,7 @@ class FaultKind:
     label: str
     effect: str
     scopes: Scope
-    tools: tuple[Tool, ...]
+    tools: tuple[InjectionTool, ...]
     """The tools that can inject the fault. The first available one is used."""
     takes_down: bool = False
     """Whether the component is dead while the fault lasts, and restarts afterwards."""
@@ -51,17 +51,17 @@ class FaultKind:
     @property
     def works_on_cluster(self) -> bool:
         """Whether the fault can be injected into components on other hosts."""
-        return Scope.HOST in self.scopes or Tool.SUPERVISOR in self.tools
+        return Scope.HOST in self.scopes or InjectionTool.SUPERVISOR in self.tools
 
 
-_NETWORK = (Tool.FILTER, Tool.RELAY)
-_ROWS = (
+_NETWORK_TOOLS = (InjectionTool.FILTER, InjectionTool.RELAY)
+_ALL_KINDS = (
     FaultKind(
         MACHINE_LOSS,
         "machine loss",
         "nothing is answered or refused, and the processes later restart from disk",
         Scope.ANY,
-        (Tool.FREEZE_AND_FILTER, Tool.FREEZE),
+        (InjectionTool.FREEZE_AND_FILTER, InjectionTool.FREEZE),
         takes_down=True,
     ),
     FaultKind(
@@ -69,7 +69,7 @@ _ROWS = (
         "process kill",
         "all processes get SIGKILL, so connections are refused immediately",
         Scope.ANY,
-        (Tool.SUPERVISOR,),
+        (InjectionTool.SUPERVISOR,),
         takes_down=True,
     ),
     FaultKind(
@@ -77,81 +77,87 @@ _ROWS = (
         "process crash",
         "the server program gets SIGKILL and is restarted automatically",
         Scope.COMPONENT,
-        (Tool.SUPERVISOR,),
+        (InjectionTool.SUPERVISOR,),
     ),
     FaultKind(
         "pause",
         "pause",
         "all processes are frozen, and later continue",
         Scope.ANY,
-        (Tool.SUPERVISOR,),
+        (InjectionTool.SUPERVISOR,),
     ),
     FaultKind(
-        "partition", "network partition", "all packets are dropped", Scope.ANY, _NETWORK
+        "partition",
+        "network partition",
+        "all packets are dropped",
+        Scope.ANY,
+        _NETWORK_TOOLS,
     ),
     FaultKind(
         "split",
         "network split",
         "packets between two groups of components are dropped",
         Scope.GROUP,
-        _NETWORK,
+        _NETWORK_TOOLS,
     ),
     FaultKind(
         "one-way",
         "one-way partition",
         "outgoing packets are dropped",
         Scope.ANY,
-        _NETWORK,
+        _NETWORK_TOOLS,
     ),
-    FaultKind("loss", "packet loss", "random packets are dropped", Scope.ANY, _NETWORK),
+    FaultKind(
+        "loss", "packet loss", "random packets are dropped", Scope.ANY, _NETWORK_TOOLS
+    ),
     FaultKind(
         "delay",
         "network delay",
         "all packets are delayed",
         Scope.COMPONENT | Scope.SITE,
-        (Tool.RELAY,),
+        (InjectionTool.RELAY,),
     ),
     FaultKind(
         "disk-full",
         "full disk",
         "writes fail with ENOSPC",
         Scope.COMPONENT,
-        (Tool.DISK,),
+        (InjectionTool.DISK,),
     ),
     FaultKind(
         "fsync-error",
         "fsync error",
         "fsync fails with EIO",
         Scope.COMPONENT,
-        (Tool.STRACE,),
+        (InjectionTool.STRACE,),
     ),
     FaultKind(
         "clock-offset",
         "clock offset",
         "the wall clock jumps ahead",
         Scope.COMPONENT,
-        (Tool.CLOCK,),
+        (InjectionTool.CLOCK,),
     ),
 )
-KIND_BY_NAME = {kind.name: kind for kind in _ROWS}
-VALIDATOR_TOOLS = (Tool.RELAY, Tool.DISK)
+KIND_BY_NAME = {kind.name: kind for kind in _ALL_KINDS}
+VALIDATOR_TOOLS = (InjectionTool.RELAY, InjectionTool.DISK)
 """The tools that cannot be set up for the components of the centralized shop."""
 
 
 def kinds_for(scope: Scope) -> tuple[str, ...]:
     """Return the names of the kinds that can hit `scope`."""
-    return tuple(kind.name for kind in _ROWS if scope in kind.scopes)
+    return tuple(kind.name for kind in _ALL_KINDS if scope in kind.scopes)
 
 
-def kinds_using(*tools: Tool) -> tuple[str, ...]:
+def kinds_using(*tools: InjectionTool) -> tuple[str, ...]:
     """Return the names of the kinds that one of `tools` can inject."""
-    return tuple(kind.name for kind in _ROWS if {*kind.tools} & {*tools})
+    return tuple(kind.name for kind in _ALL_KINDS if {*kind.tools} & {*tools})
 
 
-def kinds_requiring(*tools: Tool) -> tuple[str, ...]:
+def kinds_requiring(*tools: InjectionTool) -> tuple[str, ...]:
     """Return the names of the kinds that nothing but `tools` can inject."""
-    return tuple(kind.name for kind in _ROWS if {*kind.tools} <= {*tools})
+    return tuple(kind.name for kind in _ALL_KINDS if {*kind.tools} <= {*tools})
 
 
-CGROUP_KINDS = kinds_using(Tool.FREEZE_AND_FILTER, *_NETWORK)
+CGROUP_KINDS = kinds_using(InjectionTool.FREEZE_AND_FILTER, *_NETWORK_TOOLS)
 """The kinds for which components are put into cgroups, if the machine allows it."""

@@ -8,14 +8,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
-from chandlery.common.settings import Form, OneOf
+from chandlery.common.settings import FieldValidator, OneOf
 
 READ, WRITE = "read", "write"
 NO_READ_BACK = "the workload has no read-back"
 """The reason that a trial stores instead of an audit."""
-TEXT = Form(is_right=lambda value: isinstance(value, str), wanted="a string")
-TEXTS = Form(
-    is_right=lambda value: isinstance(value, list) and all(map(TEXT.is_right, value)),
+STRING_FORM = FieldValidator(
+    is_right=lambda value: isinstance(value, str), wanted="a string"
+)
+STRING_LIST_FORM = FieldValidator(
+    is_right=lambda value: (
+        isinstance(value, list) and all(map(STRING_FORM.is_right, value))
+    ),
     wanted="a list of strings",
 )
 """Unlike the default rules of the settings reader, these two accept empty values."""
@@ -49,9 +53,9 @@ class WorkloadProfile:
     operations: tuple[OperationProfile, ...]
     counted: tuple[str, ...]
     """The operations to which throughput, the SLO and outages refer."""
-    audited: Annotated[tuple[str, ...], TEXTS]
+    audited: Annotated[tuple[str, ...], STRING_LIST_FORM]
     """The writes whose keys are read back. It is empty without a read-back."""
-    main_read: Annotated[str, TEXT]
+    main_read: Annotated[str, STRING_FORM]
     """The read whose latency and CPU time reports show, or "" if there is no read."""
     noun: str
     """The word for one counted operation, such as "transfer"."""

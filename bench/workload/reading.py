@@ -5,54 +5,60 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
 
-from chandlery.bench.errors import BenchError, Fields, nearest, reading, shown
+from chandlery.bench.errors import (
+    BenchError,
+    Fields,
+    converting_read_errors,
+    format_redacted_value,
+    suggest_closest_name,
+)
 from chandlery.bench.workload.adapting import with_workload
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.scenario import (
     CLIENTS,
     CURVES,
+    DEFAULT_FAULT_ROLES,
     FIRST_PORT,
     HOST_FAULTS,
     LOAD_S_MAX,
-    MAIN_ROLES,
-    NAME_MAX,
+    NAME_LENGTH_MAX,
     PAST_ORDERS_MAX,
-    PRIMARY,
+    PRIMARY_METRICS,
     RATE_MAX,
     SEED_MAX,
     SERVER_CORES_MIN,
     SITE_FAULTS,
     SIZES,
-    TABLES,
     TEXT_BYTES_MAX,
-    External,
+    TOP_LEVEL_KEYS,
+    ExternalChain,
     Fault,
-    HostChoice,
-    KneeSearch,
-    Load,
+    HostAssignment,
+    LoadLevel,
     Objective,
     Phases,
     RatePoint,
     RetryRule,
     Scenario,
     SessionKind,
+    SweepSettings,
     ThinkTime,
-    Trials,
-    Validity,
-    arrivals_of,
-    loads_of,
+    TrialSettings,
+    ValidityLimits,
+    daily_arrival_curve,
+    load_levels,
     trial_scenario,
 )
 from chandlery.bench.workload.settings import (
-    SHIPPED,
+    SHIPPED_SCENARIOS_DIR,
     LenientFields,
-    Problems,
+    ScenarioErrors,
     Tables,
-    completed,
+    with_defaults,
 )
 from chandlery.bench.workload.shop import SHOP
 from chandlery.common.documents import parse_toml, read_text
-from chandlery.common.settings import OneOf, Within
+from chandlery.common.settings import NumberRange, OneOf
 
 if TYPE_CHECKING:
     from chandlery.bench.workload.sites import Site
@@ -60,26 +66,26 @@ if TYPE_CHECKING:
 
 def find_scenario(name: str) -> Path:
     """Return the path of a shipped scenario or a file, or raise BenchError."""
-    shipped = SHIPPED / f"{name}.toml"
+    shipped = SHIPPED_SCENARIOS_DIR / f"{name}.toml"
     if shipped.is_file():
         return shipped
     path = Path(name)
     if path.is_file():
         return path
-    names = sorted(p.stem for p in SHIPPED.glob("*.toml"))
+    names = sorted(p.stem for p in SHIPPED_SCENARIOS_DIR.glob("*.toml"))
     raise BenchError(
         f"there is no scenario '{name}'; shipped are {', '.join(names)}, or name a "
-        f"file{nearest(name, names)}"
+        f"file{suggest_closest_name(name, names)}"
     )
 
 
-Check: TypeAlias = Callable[[Scenario], Iterable[str]]
+ScenarioCheck: TypeAlias = Callable[[Scenario], Iterable[str]]
 
 
 def load_scenario(
     path: Path,
     cities: str = "",
-    check: Check | None = None,
+    check: ScenarioCheck | None = None,
     workload: WorkloadProfile = SHOP,
 ) -> Scenario:
     """Read and validate the scenario file of a new run.
@@ -88,10 +94,10 @@ def load_scenario(
     sites to add. The callback `check` returns further errors in the scenario's targets
     and faults. Raises one BenchError that lists all errors.
     """
-    with reading():
+    with converting_read_errors():
         text = read_text(path, TEXT_BYTES_MAX)
-        own = parse_toml(text, path.name)
-    if "workload" in own:
+        file_tables = parse_toml(text, path.name)
+    if "workload" in file_tables:
         raise BenchError(
             f"{path.name}.workload: only a stored run has this table; remove it, and "
             "name the file with --workload"
@@ -99,18 +105,25 @@ def load_scenario(
     if cities:
         from chandlery.bench.workload.sites import city_tables
 
-        if "site" in own:
+        if "site" in file_tables:
             raise BenchError(f"--sites: {path.name} has a [[site]] of its own")
         text = f"{text.rstrip()}\n{city_tables(cities)}"
     if not workload.is_builtin:
         import tomlkit
 
-        tables, is_shipped = parse_toml(text, path.name), path.parent == SHIPPED
+        tables, is_shipped = (
+            parse_toml(text, path.name),
+            path.parent == SHIPPED_SCENARIOS_DIR,
+        )
         text = tomlkit.dumps(with_workload(tables, path.name, is_shipped, workload))
-    scenario, problems = _read(text, path.name)
-    _check(scenario, path.name, problems, EFFECTS)
-    problems.lines += _overridden(own, scenario, problems.broken, path.name)
-    if check is not None and problems.broken.isdisjoint(("targets", "fault", "site")):
+    scenario, problems = _parse_with_errors(text, path.name)
+    _run_checks(scenario, path.name, problems, NEW_RUN_CHECKS)
+    problems.lines += _conflicting_setting_errors(
+        file_tables, scenario, problems.invalid_settings, path.name
+    )
+    if check is not None and problems.invalid_settings.isdisjoint(
+        ("targets", "fault", "site")
+    ):
         problems.lines += check(scenario)
     problems.raise_all()
     return scenario
@@ -121,7 +134,7 @@ def parse_scenario(text: str, where: str) -> Scenario:
     this allows settings that have no effect. Raises one BenchError that lists all
     errors.
     """
-    scenario, problems = _read(text, where)
+    scenario, problems = _parse_with_errors(text, where)
     problems.raise_all()
     return scenario
 
@@ -140,17 +153,17 @@ class GeneralSettings:
     """
     summary: str
     """A one-sentence description for reports."""
-    seed: Annotated[int, Within(0, SEED_MAX)]
+    seed: Annotated[int, NumberRange(0, SEED_MAX)]
     """The random seed for the arrival times and the clients' choices. Every target gets
     the same arrivals and choices.
     """
-    time_budget_s: Annotated[float, Within(1)]
+    time_budget_s: Annotated[float, NumberRange(1)]
     """The time budget of the whole run. The first trial of each load and target always
     runs; further trials are skipped if they would exceed the budget.
     """
-    customers: Annotated[int, Within(1, 1_000_000)]
+    customers: Annotated[int, NumberRange(1, 1_000_000)]
     """Number of customer accounts, which the sessions use in turn."""
-    patience_ms: Annotated[float, Within(1, 600_000)]
+    patience_ms: Annotated[float, NumberRange(1, 600_000)]
     """The time after which a client gives up on an operation, including its retries."""
     primary: tuple[str, ...]
     """The metrics that matter most, declared before the measurement. `bench gate
@@ -164,64 +177,66 @@ class GeneralSettings:
     """The HTTP library that the load generator uses. The default is `aiohttp` in a
     fully specified scenario file, meaning one that sets every non-optional setting.
     """
-    past_orders: Annotated[int, Within(0, PAST_ORDERS_MAX)] = 0
+    past_orders: Annotated[int, NumberRange(0, PAST_ORDERS_MAX)] = 0
     """Number of orders that are placed before the load starts, to give the shop a
     history.
     """
-    first_port: Annotated[int, Within(1024, 65_000)] = FIRST_PORT
+    first_port: Annotated[int, NumberRange(1024, 65_000)] = FIRST_PORT
     """With `--cluster`: the first TCP port that components listen on. Each component of
     a target takes the next three ports.
     """
 
 
 @dataclass(frozen=True, slots=True)
-class Designs:
+class ProductChoice:
     """How clients choose products from the catalogue."""
 
-    zipf_exponent: Annotated[float, Within(0, 5)]
+    zipf_exponent: Annotated[float, NumberRange(0, 5)]
     """The exponent of the Zipf distribution of product popularity; 0 makes all products
     equally popular.
     """
-    quantity_max: Annotated[int, Within(1, 1000)]
+    quantity_max: Annotated[int, NumberRange(1, 1000)]
     """Maximum number of items in an order. The quantity is drawn uniformly between 1
     and this number.
     """
 
 
-def _read(text: str, where: str) -> tuple[Scenario, Problems]:
+def _parse_with_errors(text: str, where: str) -> tuple[Scenario, ScenarioErrors]:
     """Parse a scenario, and return it with its errors. Invalid settings become None."""
-    with reading():
-        own = parse_toml(text, where)
-    tables, problems = completed(own, where), Problems()
-    if tables != own:
+    with converting_read_errors():
+        file_tables = parse_toml(text, where)
+    tables, problems = with_defaults(file_tables, where), ScenarioErrors()
+    if tables != file_tables:
         import tomlkit
 
         text = tomlkit.dumps(tables)
     fields = LenientFields.of(tables, where, problems, "")
-    fields.expect((*TABLES, "extends", "workload"))
-    general = fields.record(GeneralSettings)
+    fields.declare_names((*TOP_LEVEL_KEYS, "extends", "workload"))
+    general = fields.read_dataclass(GeneralSettings)
 
     def table(name: str, kind: type, **defaults: object) -> Any:
-        return fields.read(name, lambda: fields.inner(name).record(kind, **defaults))
+        return fields.read(
+            name, lambda: fields.read_table(name).read_dataclass(kind, **defaults)
+        )
 
     def each(name: str, read: Callable[[LenientFields], object]) -> Any:
-        return fields.read(name, lambda: tuple(map(read, fields.list_of(name, []))))
+        return fields.read(name, lambda: tuple(map(read, fields.read_tables(name, []))))
 
-    sessions = each("session", lambda item: item.record(SessionKind))
+    sessions = each("session", lambda item: item.read_dataclass(SessionKind))
     if sessions == ():
         problems.add("session", f"{where}: at least one [[session]] is needed")
     steps = 1.0
-    if "session" not in problems.broken:
+    if "session" not in problems.invalid_settings:
         weight = sum(kind.weight for kind in sessions)
         steps = sum(kind.weight * len(kind.steps) for kind in sessions) / weight
     sites = fields.read("site", lambda: _read_sites(Fields(tables, where))) or ()
     arrivals = fields.read(
-        "arrivals", lambda: _read_arrivals(fields.inner("arrivals"), steps, sites)
+        "arrivals", lambda: _read_arrivals(fields.read_table("arrivals"), steps, sites)
     ) or ((), ())
     repeats = 1 if general.size == "quick" else 3
     scenario = Scenario(
         **asdict(general),
-        **asdict(table("designs", Designs) or Designs(0, 1)),
+        **asdict(table("designs", ProductChoice) or ProductChoice(0, 1)),
         phases=table("phases", Phases),
         arrivals=arrivals[0],
         think=table("think", ThinkTime),
@@ -229,18 +244,24 @@ def _read(text: str, where: str) -> tuple[Scenario, Problems]:
         sessions=sessions,
         faults=each("fault", lambda item: _read_fault(item, bool(sites))),
         objective=table("objective", Objective),
-        validity=table("validity", Validity),
-        trials=table("trials", Trials) if fields.has("trials") else Trials(),
+        validity=table("validity", ValidityLimits),
+        trials=table("trials", TrialSettings)
+        if fields.has("trials")
+        else TrialSettings(),
         loads=each("load", _read_load),
-        knee=table("knee", KneeSearch, repeats=repeats) if fields.has("knee") else None,
+        knee=table("knee", SweepSettings, repeats=repeats)
+        if fields.has("knee")
+        else None,
         source=text,
         sites=sites,
         site_arrivals=arrivals[1],
-        hosts=each("host", lambda item: item.record(HostChoice)),
-        externals=each("external", lambda item: item.record(External)),
-        workload=table("workload", WorkloadProfile) if "workload" in own else SHOP,
+        hosts=each("host", lambda item: item.read_dataclass(HostAssignment)),
+        externals=each("external", lambda item: item.read_dataclass(ExternalChain)),
+        workload=table("workload", WorkloadProfile)
+        if "workload" in file_tables
+        else SHOP,
     )
-    _check(scenario, where, problems, CONSTRAINTS)
+    _run_checks(scenario, where, problems, CONSTRAINT_CHECKS)
     return scenario, problems
 
 
@@ -249,7 +270,7 @@ def _read_sites(fields: Fields) -> "tuple[Site, ...]":
         return ()
     from chandlery.bench.workload.sites import read_sites
 
-    return read_sites(fields.list_of("site"))
+    return read_sites(fields.read_tables("site"))
 
 
 def _read_arrivals(
@@ -269,47 +290,53 @@ def _read_arrivals(
     """
     forms = [name for name in ("sessions_per_s", "curve", "points") if fields.has(name)]
     if len(forms) > 1:
-        raise BenchError(f"{fields.where}: {' and '.join(forms)} exclude each other")
+        raise BenchError(
+            f"{fields.table_name}: {' and '.join(forms)} exclude each other"
+        )
     if not forms:
-        fields.expect(
+        fields.declare_names(
             ("sessions_per_s", "curve", "points", "requests_per_day", "day_s")
         )
-        fields.finish()
-        raise BenchError(f"{fields.where}: set sessions_per_s, curve or points")
+        fields.reject_unknown()
+        raise BenchError(f"{fields.table_name}: set sessions_per_s, curve or points")
     if fields.has("sessions_per_s"):
-        rate = fields.number("sessions_per_s", low=0.001, high=RATE_MAX)
-        fields.finish()
+        rate = fields.read_number("sessions_per_s", low=0.001, high=RATE_MAX)
+        fields.reject_unknown()
         return (RatePoint(0.0, rate),), ()
     if fields.has("curve"):
-        curve = fields.choice("curve", tuple(CURVES))
-        per_day = fields.number("requests_per_day", low=1.0)
-        day_s = fields.number("day_s", low=24.0, high=LOAD_S_MAX)
-        fields.finish()
+        curve = fields.read_choice("curve", tuple(CURVES))
+        per_day = fields.read_number("requests_per_day", low=1.0)
+        day_s = fields.read_number("day_s", low=24.0, high=LOAD_S_MAX)
+        fields.reject_unknown()
         if not sites:
-            return arrivals_of(curve, per_day, day_s, requests_per_session), ()
+            return daily_arrival_curve(curve, per_day, day_s, requests_per_session), ()
         weight = sum(site.share for site in sites)
         by_site = tuple(
-            arrivals_of(
+            daily_arrival_curve(
                 *(curve, per_day * site.share / weight, day_s, requests_per_session),
                 utc_offset_h=site.utc_offset_h,
             )
             for site in sites
         )
-        return _added_up(by_site), by_site
-    strict = Fields({"points": fields.take("points")}, fields.where)
-    points = tuple(item.record(RatePoint) for item in strict.list_of("points"))
-    fields.finish()
+        return _sum_rate_curves(by_site), by_site
+    strict = Fields({"points": fields.read_raw("points")}, fields.table_name)
+    points = tuple(
+        item.read_dataclass(RatePoint) for item in strict.read_tables("points")
+    )
+    fields.reject_unknown()
     moments = [point.at_s for point in points]
     if not points or moments != sorted(set(moments)):
         raise BenchError(
-            f"{fields.where}.points: moments must rise from point to point"
+            f"{fields.table_name}.points: moments must rise from point to point"
         )
     if max(point.sessions_per_s for point in points) <= 0:
-        raise BenchError(f"{fields.where}.points: a rate above 0 is needed somewhere")
+        raise BenchError(
+            f"{fields.table_name}.points: a rate above 0 is needed somewhere"
+        )
     return points, ()
 
 
-def _added_up(curves: Sequence[Sequence[RatePoint]]) -> tuple[RatePoint, ...]:
+def _sum_rate_curves(curves: Sequence[Sequence[RatePoint]]) -> tuple[RatePoint, ...]:
     """Sum rate curves that have their points at the same times."""
     return tuple(
         RatePoint(points[0].at_s, sum(point.sessions_per_s for point in points))
@@ -318,60 +345,70 @@ def _added_up(curves: Sequence[Sequence[RatePoint]]) -> tuple[RatePoint, ...]:
 
 
 def _read_fault(fields: LenientFields, has_sites: bool) -> Fault:
-    roles = () if fields.has("site") or fields.has("inject") else MAIN_ROLES
-    fault = fields.record(Fault, at_s=0.0, roles=roles)
-    if not has_sites or "fault" in fields.problems.broken:
+    roles = () if fields.has("site") or fields.has("inject") else DEFAULT_FAULT_ROLES
+    fault = fields.read_dataclass(Fault, at_s=0.0, roles=roles)
+    if not has_sites or "fault" in fields.problems.invalid_settings:
         return fault
     hold_s = fault.hold_s and fault.hold_s + fault.later_with_sites_s
     return replace(fault, at_s=fault.at_s + fault.later_with_sites_s, hold_s=hold_s)
 
 
-def _read_load(fields: Fields) -> Load:
+def _read_load(fields: Fields) -> LoadLevel:
     """Read a `[[load]]` table. If it sets both `of_knee` and `sessions_per_s`, as an
     old stored run may, `of_knee` wins.
     """
     if fields.has("of_knee"):
-        load = fields.record(Load, sessions_per_s=None, with_fault=False)
+        load = fields.read_dataclass(LoadLevel, sessions_per_s=None, with_fault=False)
         return replace(load, sessions_per_s=None)
     if not fields.has("sessions_per_s"):
-        fields.record(Load, sessions_per_s=None, of_knee=None, with_fault=False)
-        raise BenchError(f"{fields.where}: set sessions_per_s or of_knee")
-    return fields.record(Load, of_knee=None, with_fault=False)
+        fields.read_dataclass(
+            LoadLevel, sessions_per_s=None, of_knee=None, with_fault=False
+        )
+        raise BenchError(f"{fields.table_name}: set sessions_per_s or of_knee")
+    return fields.read_dataclass(LoadLevel, of_knee=None, with_fault=False)
 
 
 # Checks that involve several settings. Each check yields error messages, to which the
 # file name is prepended. A check runs only if the settings that it needs are valid.
 
 
-def _check(
-    scenario: Scenario, where: str, problems: Problems, checks: Mapping[Check, str]
+def _run_checks(
+    scenario: Scenario,
+    where: str,
+    problems: ScenarioErrors,
+    checks: Mapping[ScenarioCheck, str],
 ) -> None:
     for check, needs in checks.items():
-        if problems.broken.isdisjoint(needs.split()):
+        if problems.invalid_settings.isdisjoint(needs.split()):
             problems.lines += [f"{where}{line}" for line in check(scenario)]
 
 
-def _unknown(names: Iterable[str], known: Sequence[str], place: str) -> Iterator[str]:
+def _unknown_name_errors(
+    names: Iterable[str], known_names: Sequence[str], location: str
+) -> Iterator[str]:
     for name in names:
-        if name not in known:
-            allowed = ", ".join(known)
-            yield f".{place}: {shown(name)} is none of {allowed}{nearest(name, known)}"
+        if name not in known_names:
+            allowed = ", ".join(known_names)
+            yield (
+                f".{location}: {format_redacted_value(name)} is none of "
+                f"{allowed}{suggest_closest_name(name, known_names)}"
+            )
 
 
 def _check_primary(scenario: Scenario) -> Iterator[str]:
-    return _unknown(scenario.primary, PRIMARY, "primary")
+    return _unknown_name_errors(scenario.primary, PRIMARY_METRICS, "primary")
 
 
 def _check_steps(
-    steps: Sequence[str], workload: WorkloadProfile, place: str
+    steps: Sequence[str], workload: WorkloadProfile, location: str
 ) -> Iterator[str]:
-    yield from _unknown(steps, workload.names, f"{place}.steps")
+    yield from _unknown_name_errors(steps, workload.names, f"{location}.steps")
     for one in workload.operations:
         if not one.needs or one.name not in steps:
             continue
         if one.needs not in steps[: steps.index(one.name)]:
             yield (
-                f".{place}.steps: '{one.name}' needs an {workload.noun}; put "
+                f".{location}.steps: '{one.name}' needs an {workload.noun}; put "
                 f"'{one.needs}' before it"
             )
 
@@ -396,17 +433,17 @@ def _check_loads(scenario: Scenario) -> Iterator[str]:
 
 
 def _check_sweep(scenario: Scenario) -> Iterator[str]:
-    if (knee := scenario.knee) is None:
+    if (sweep := scenario.knee) is None:
         return
-    if knee.start_sessions_per_s > knee.sessions_per_s_max:
+    if sweep.start_sessions_per_s > sweep.sessions_per_s_max:
         yield ".knee: the sweep starts above its own maximum"
-    if knee.start_sessions_per_s < (knee.sessions_per_s_min or 0):
+    if sweep.start_sessions_per_s < (sweep.sessions_per_s_min or 0):
         yield ".knee: the sweep starts below its own minimum"
-    if 0 < (knee.server_cores or 0) < SERVER_CORES_MIN:
+    if 0 < (sweep.server_cores or 0) < SERVER_CORES_MIN:
         yield f".knee.server_cores: set at least {SERVER_CORES_MIN}, or 0 for no limit"
-    if knee.server_cores and any(load.of_knee for load in scenario.loads):
+    if sweep.server_cores and any(load.of_knee for load in scenario.loads):
         yield ".knee.server_cores: a load with of_knee needs a sweep without a limit"
-    if knee.repeats % 2 == 0:
+    if sweep.repeats % 2 == 0:
         yield ".knee.repeats: a majority needs an odd number"
     if scenario.orders_per_session <= 0:
         counted = " or ".join(scenario.workload.counted)
@@ -416,30 +453,36 @@ def _check_sweep(scenario: Scenario) -> Iterator[str]:
 def _check_faults(scenario: Scenario) -> Iterator[str]:
     sites = [site.name for site in scenario.sites]
     for number, fault in enumerate(scenario.faults):
-        place = f".fault[{number}]"
+        location = f".fault[{number}]"
         if fault.times > 1 and not fault.within_s:
-            yield f"{place}.times: say in 'within_s' over how many seconds they occur"
+            yield (
+                f"{location}.times: say in 'within_s' over how many seconds they occur"
+            )
         if fault.site and (fault.site not in sites or fault.kind not in SITE_FAULTS):
             yield (
-                f"{place}: a '{fault.kind}' of the site {shown(fault.site)}: there are "
-                f"the sites {', '.join(sites) or '(none)'}{nearest(fault.site, sites)}"
+                f"{location}: a '{fault.kind}' of the site "
+                f"{format_redacted_value(fault.site)}: there are "
+                "the sites "
+                f"{', '.join(sites) or '(none)'}"
+                f"{suggest_closest_name(fault.site, sites)}"
                 f", and their faults are {', '.join(SITE_FAULTS)}"
             )
         target = fault.targets[0] if fault.targets else ""
-        own = trial_scenario(
+        target_scenario = trial_scenario(
             replace(scenario, loads=()), target, None, True, fault.trial
         )
-        held_s = own.phases.after_fault_s
-        needed_s = fault.last_s + 4 * (fault.duration_s or 0.0)
-        if fault.last_s >= held_s:
+        held_s = target_scenario.phases.after_fault_s
+        needed_s = fault.latest_start_s + 4 * (fault.duration_s or 0.0)
+        if fault.latest_start_s >= held_s:
             yield (
-                f"{place}: a '{fault.kind}' may begin {fault.last_s:g} s after the "
-                f"baseline, when the load of {held_s:g} s is over: raise "
+                f"{location}: a '{fault.kind}' may begin {fault.latest_start_s:g} s "
+                f"after the baseline, when the load of {held_s:g} s is over: raise "
                 "phases.after_fault_s, or the fault's hold_s"
             )
         elif held_s < needed_s:
             yield (
-                f"{place}: load must be held through a fault of {fault.duration_s:g} s "
+                f"{location}: load must be held through a fault of "
+                f"{fault.duration_s:g} s "
                 f"and three times its length after; raise phases.after_fault_s (or "
                 f"the fault's hold_s) to {needed_s:g} at least"
             )
@@ -447,26 +490,29 @@ def _check_faults(scenario: Scenario) -> Iterator[str]:
 
 def _check_commands(scenario: Scenario) -> Iterator[str]:
     for number, fault in enumerate(scenario.faults):
-        place = f".fault[{number}]"
+        location = f".fault[{number}]"
         if bool(fault.inject) != bool(fault.heal):
-            yield f"{place}: set both 'inject' and 'heal'; 'true' does nothing"
+            yield f"{location}: set both 'inject' and 'heal'; 'true' does nothing"
         if "\0" in fault.inject + fault.heal:
-            yield f"{place}: a command cannot contain a NUL character"
+            yield f"{location}: a command cannot contain a NUL character"
         if fault.inject and not fault.targets:
-            yield f"{place}.targets: name the external target that 'inject' breaks"
+            yield f"{location}.targets: name the external target that 'inject' breaks"
         if fault.inject and (fault.site or fault.detection_s or fault.whole_host):
-            yield f"{place}: inject excludes site, detection_s and whole_host"
+            yield f"{location}: inject excludes site, detection_s and whole_host"
 
 
 def _check_names(scenario: Scenario) -> Iterator[str]:
-    if "/" in scenario.name or len(scenario.name) > NAME_MAX:
-        yield f".name: it names a folder: no slash, and at most {NAME_MAX} characters"
+    if "/" in scenario.name or len(scenario.name) > NAME_LENGTH_MAX:
+        yield (
+            f".name: it names a folder: no slash, and at most {NAME_LENGTH_MAX} "
+            "characters"
+        )
     if len({kind.name for kind in scenario.sessions}) < len(scenario.sessions):
         yield ": two [[session]] have the same name"
 
 
 def _check_faults_run(scenario: Scenario) -> Iterator[str]:
-    loads, trials = loads_of(scenario), scenario.trials
+    loads, trials = load_levels(scenario), scenario.trials
     if any(not fault.trial for fault in scenario.faults):
         if not any(load.with_fault for load in loads):
             yield ": no fault would be injected: no [[load]] has with_fault = true"
@@ -475,19 +521,19 @@ def _check_faults_run(scenario: Scenario) -> Iterator[str]:
     elif any(load.with_fault for load in scenario.loads):
         yield ": a [[load]] has with_fault = true, but there is no [[fault]] for it"
     for number, fault in enumerate(scenario.faults):
-        place = f".fault[{number}]"
+        location = f".fault[{number}]"
         if fault.whole_host and (fault.site or fault.kind not in HOST_FAULTS):
-            yield f"{place}.whole_host: use {', '.join(HOST_FAULTS)}, without a site"
+            yield f"{location}.whole_host: use {', '.join(HOST_FAULTS)}, without a site"
         if fault.site and fault.roles:
-            yield f"{place}.roles: no effect, because the whole site is hit"
+            yield f"{location}.roles: no effect, because the whole site is hit"
         if fault.kind == "crash" and fault.duration_s and not fault.inject:
-            yield f"{place}.duration_s: no effect, as a crashed process is restarted"
+            yield f"{location}.duration_s: no effect, as a crashed process is restarted"
         if fault.detection_s and not fault.trial:
-            yield f"{place}.detection_s: it needs a separate trial; set 'trial'"
+            yield f"{location}.detection_s: it needs a separate trial; set 'trial'"
         if fault.repeats > 1 and not fault.trial:
-            yield f"{place}.repeats: needs 'trial'; otherwise set trials.with_fault"
+            yield f"{location}.repeats: needs 'trial'; otherwise set trials.with_fault"
         if fault.trial in (load.name for load in loads):
-            yield f"{place}.trial: a load has the same name"
+            yield f"{location}.trial: a load has the same name"
 
 
 def _check_arrivals(scenario: Scenario) -> Iterator[str]:
@@ -504,7 +550,7 @@ def _check_arrivals(scenario: Scenario) -> Iterator[str]:
         )
 
 
-CONSTRAINTS: dict[Check, str] = {
+CONSTRAINT_CHECKS: dict[ScenarioCheck, str] = {
     _check_primary: "primary",
     _check_sessions: "session workload",
     _check_customers: "customers",
@@ -513,7 +559,7 @@ CONSTRAINTS: dict[Check, str] = {
     _check_faults: "fault phases site",
     _check_commands: "fault",
 }
-EFFECTS: dict[Check, str] = {
+NEW_RUN_CHECKS: dict[ScenarioCheck, str] = {
     _check_names: "name session",
     _check_faults_run: "fault load trials",
     _check_arrivals: "arrivals load phases fault",
@@ -521,13 +567,13 @@ EFFECTS: dict[Check, str] = {
 """Checks that apply only to new runs, so that older stored runs stay readable."""
 
 
-def _overridden(
-    own: Tables, scenario: Scenario, broken: set[str], where: str
+def _conflicting_setting_errors(
+    file_tables: Tables, scenario: Scenario, broken: set[str], where: str
 ) -> Iterator[str]:
     """Yield an error for each setting in the file that conflicts with another one."""
 
     def written(name: str, empty: Any) -> Any:
-        return empty if name in broken else own.get(name) or empty
+        return empty if name in broken else file_tables.get(name) or empty
 
     for number, load in enumerate(written("load", [])):
         if "of_knee" in load and "sessions_per_s" in load:
@@ -543,6 +589,7 @@ def _overridden(
         for other, ms in site.get("round_trips_ms", {}).items():
             if trips.setdefault(frozenset((site["name"], other)), ms) != ms:
                 yield (
-                    f"{where}: two different round trips between {shown(site['name'])} "
-                    f"and {shown(other)}"
+                    f"{where}: two different round trips between "
+                    f"{format_redacted_value(site['name'])} "
+                    f"and {format_redacted_value(other)}"
                 )

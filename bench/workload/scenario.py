@@ -24,9 +24,11 @@ from chandlery.bench.workload.fault_kinds import (
     kinds_requiring,
 )
 from chandlery.bench.workload.profile import WorkloadProfile
-from chandlery.bench.workload.settings import SHIPPED as SHIPPED
+from chandlery.bench.workload.settings import (
+    SHIPPED_SCENARIOS_DIR as SHIPPED_SCENARIOS_DIR,
+)
 from chandlery.bench.workload.shop import SHOP
-from chandlery.common.settings import OneOf, Within
+from chandlery.common.settings import NumberRange, OneOf
 
 if TYPE_CHECKING:
     from chandlery.bench.workload.sites import Site
@@ -37,18 +39,18 @@ FAULT_KINDS = kinds_for(Scope.COMPONENT)
 """The kinds of faults that a scenario may inject."""
 SITE_FAULTS = kinds_for(Scope.SITE)
 HOST_FAULTS = kinds_for(Scope.HOST)
-GENERATOR = "generator"  # The name of the load generator in `[[host]]` tables.
+GENERATOR_ROLE = "generator"  # The name of the load generator in `[[host]]` tables.
 FIRST_PORT = 7300
 # Faults that can be injected into validators, but not into the centralized shop.
-FAULTS_OF_VALIDATORS = kinds_requiring(*VALIDATOR_TOOLS)
+VALIDATOR_ONLY_FAULTS = kinds_requiring(*VALIDATOR_TOOLS)
 
 LOAD_S_MAX = 24 * 3600.0
 RATE_MAX = 100_000.0
-DEATHS_MAX = 100
+FAULT_TIMES_MAX = 100
 SERVER_CORES_MIN = 0.05  # The kernel accepts no quota below 1 ms per period.
 NS_PER_MS = 1_000_000
-LOAD_NAME_OF_KNEE = "knee"
-MAIN_ROLES = ("primary", "validator", "server", "database")
+SWEEP_LOAD_NAME = "knee"
+DEFAULT_FAULT_ROLES = ("primary", "validator", "server", "database")
 """The roles that a fault hits by default, in order of preference. They select the most
 important component of each kind of target.
 """
@@ -57,10 +59,10 @@ FAULT_BASELINE_S = 10.0
 fault. It can be short, because no latency is reported from such a trial.
 """
 
-Seconds = Annotated[float, Within(0, LOAD_S_MAX)]
-SomeSeconds = Annotated[float, Within(0.1, LOAD_S_MAX)]
-Rate = Annotated[float, Within(0.001, RATE_MAX)]
-PRIMARY = (
+Seconds = Annotated[float, NumberRange(0, LOAD_S_MAX)]
+PositiveSeconds = Annotated[float, NumberRange(0.1, LOAD_S_MAX)]
+Rate = Annotated[float, NumberRange(0.001, RATE_MAX)]
+PRIMARY_METRICS = (
     "place_order_latency_ms",
     "browse_latency_ms",
     "goodput_orders_per_s",
@@ -68,7 +70,7 @@ PRIMARY = (
     "availability_rto_s",
     "orders_lost",
 )
-TABLES = (
+TOP_LEVEL_KEYS = (
     *("name", "size", "summary", "seed", "time_budget_s", "customers", "patience_ms"),
     *("primary", "targets", "client", "past_orders"),
     *("phases", "arrivals", "designs", "think"),
@@ -76,30 +78,50 @@ TABLES = (
     *("site", "host", "first_port", "external"),
 )
 TEXT_BYTES_MAX = 1024 * 1024
-NAME_MAX = 60
+NAME_LENGTH_MAX = 60
 SEED_MAX = 2**63
 PAST_ORDERS_MAX = 1_000_000
 
 # A daily load curve consists of 24 hourly weights. A scenario sets the number of
 # requests per day, and the number of seconds into which that day is compressed. The
 # weights are scaled so that the compressed day has that expected number of requests.
-HOURS = 24
+HOURS_PER_DAY = 24
 # Relative requests per hour, from midnight on.
-_NIGHT = (3, 2, 1, 1, 1, 2)
-DAY = (*_NIGHT, 4, 8, 12, 14, 15, 15, 14, 13, 13, 14, 15, 17, 20, 24, 25, 20, 12, 6)
+_NIGHT_HOURS = (3, 2, 1, 1, 1, 2)
+DAY_CURVE = (
+    *_NIGHT_HOURS,
+    4,
+    8,
+    12,
+    14,
+    15,
+    15,
+    14,
+    13,
+    13,
+    14,
+    15,
+    17,
+    20,
+    24,
+    25,
+    20,
+    12,
+    6,
+)
 # Hourly load weights for the last day to order before a holiday: high from the morning
 # on.
-HOLIDAY = (*_NIGHT, 16, 40, 70, 90, *(100,) * 9, 90, 70, 40, 18, 8)
+HOLIDAY_CURVE = (*_NIGHT_HOURS, 16, 40, 70, 90, *(100,) * 9, 90, 70, 40, 18, 8)
 # Hourly load weights for a normal day with a sudden burst at noon.
-BURST = (*DAY[:12], 150, 60, *DAY[14:])
-RAMP = tuple(range(1, HOURS + 1))
-CONSTANT = (1,) * HOURS
+BURST_CURVE = (*DAY_CURVE[:12], 150, 60, *DAY_CURVE[14:])
+RAMP_CURVE = tuple(range(1, HOURS_PER_DAY + 1))
+CONSTANT_CURVE = (1,) * HOURS_PER_DAY
 CURVES = {
-    "constant": CONSTANT,
-    "ramp": RAMP,
-    "day": DAY,
-    "holiday": HOLIDAY,
-    "burst": BURST,
+    "constant": CONSTANT_CURVE,
+    "ramp": RAMP_CURVE,
+    "day": DAY_CURVE,
+    "holiday": HOLIDAY_CURVE,
+    "burst": BURST_CURVE,
 }
 
 
@@ -111,7 +133,7 @@ class Phases:
     """The duration of the warm-up, which is excluded from all results. The default is 0
     if the arrival rate follows a daily curve.
     """
-    baseline_s: SomeSeconds
+    baseline_s: PositiveSeconds
     """The duration of the baseline, which is the steady-state measurement without
     faults. If the arrival rate follows a daily curve, the default is `day_s`.
     """
@@ -135,11 +157,11 @@ class Phases:
         """The start of the fault phase, in seconds since the start of the load."""
         return self.warmup_s + self.baseline_s + self.guard_s
 
-    def holding(self, after_fault_s: float) -> "Phases":
+    def with_after_fault(self, after_fault_s: float) -> "Phases":
         """Return these phases with a different `after_fault_s`."""
         return Phases(self.warmup_s, self.baseline_s, self.guard_s, after_fault_s)
 
-    def until(self, end_s: float) -> "Phases":
+    def truncated_at(self, end_s: float) -> "Phases":
         """Return these phases, shortened so that they end at second `end_s`."""
         left_s, cut = end_s, []
         for length_s in (
@@ -152,7 +174,7 @@ class Phases:
             left_s -= length_s
         return Phases(*cut)
 
-    def of(self, at_s: float) -> str:
+    def phase_at(self, at_s: float) -> str:
         """Return the name of the phase that contains the time `at_s`."""
         if at_s < self.warmup_s:
             return "warmup"
@@ -167,7 +189,7 @@ class RatePoint:
 
     at_s: Seconds
     """The time since the start of the load. Required."""
-    sessions_per_s: Annotated[float, Within(0, RATE_MAX)]
+    sessions_per_s: Annotated[float, NumberRange(0, RATE_MAX)]
     """The arrival rate at that time. Required."""
 
 
@@ -187,13 +209,13 @@ class RetryRule:
     and stop when `patience_ms` has passed.
     """
 
-    attempts_max: Annotated[int, Within(1, 1000)]
+    attempts_max: Annotated[int, NumberRange(1, 1000)]
     """Maximum number of attempts, including the first."""
-    attempt_timeout_ms: Annotated[float, Within(1)]
+    attempt_timeout_ms: Annotated[float, NumberRange(1)]
     """The timeout of one attempt."""
     backoff_ms: float
     """The delay before the next attempt."""
-    jitter: Annotated[float, Within(0, 1)] = 0.0
+    jitter: Annotated[float, NumberRange(0, 1)] = 0.0
     """The fraction of the retry delay that is random, so that clients do not all retry
     at the same time. The default is 0 in a fully specified scenario file, meaning one
     that sets every non-optional setting.
@@ -209,7 +231,7 @@ class SessionKind:
 
     name: str
     """A unique name for this type of session. Required."""
-    weight: Annotated[float, Within(1e-6)]
+    weight: Annotated[float, NumberRange(1e-6)]
     """How often this type of session occurs, relative to the other types. Required."""
     steps: tuple[str, ...]
     """The operations, in order. The shop has `browse`, `place_order`, `track`,
@@ -237,7 +259,7 @@ class Fault:
     """The start of the fault, in seconds after the phase `phases.guard_s` has ended.
     The default is 0.
     """
-    duration_s: SomeSeconds | None = None
+    duration_s: PositiveSeconds | None = None
     """The time until the fault is undone. By default, the fault lasts until the last
     client has finished.
     """
@@ -245,9 +267,9 @@ class Fault:
     """The targets into which this fault is injected. If the list is empty, the fault
     applies to every target that no other fault names.
     """
-    hold_s: SomeSeconds | None = None
+    hold_s: PositiveSeconds | None = None
     """A replacement for `phases.after_fault_s` in trials with this fault."""
-    times: Annotated[int, Within(1, DEATHS_MAX)] = 1
+    times: Annotated[int, NumberRange(1, FAULT_TIMES_MAX)] = 1
     """Number of times that the fault is injected, each time into a random matching
     component. A value above 1 needs `within_s`.
     """
@@ -267,11 +289,11 @@ class Fault:
     """If set, the fault is injected in an extra trial with this name. That trial uses
     the rate of `[arrivals]`, and runs on each target that has one of the fault's roles.
     """
-    repeats: Annotated[int, Within(1, 100)] = 1
+    repeats: Annotated[int, NumberRange(1, 100)] = 1
     """Number of times that the extra trial is run. Each run has its own seed, and so
     its own moment in `within_s`. Reports show the worst run.
     """
-    detection_s: Annotated[int, Within(0, 600)] = 0
+    detection_s: Annotated[int, NumberRange(0, 600)] = 0
     """The failure detection timeout to configure on the target for the extra trial that
     `trial` names. 0 keeps the target's default.
     """
@@ -288,17 +310,17 @@ class Fault:
     """The shell command that undoes `inject`. It also runs if `inject` fails, and if
     the benchmark is interrupted or killed.
     """
-    command_timeout_s: Annotated[float, Within(0.1, 3600)] = 60.0
+    command_timeout_s: Annotated[float, NumberRange(0.1, 3600)] = 60.0
     """The time limit of `inject`, and of `heal`."""
 
     @property
-    def last_s(self) -> float:
+    def latest_start_s(self) -> float:
         """The latest time at which the fault may start."""
         return self.at_s + self.within_s
 
 
 @dataclass(frozen=True, slots=True)
-class HostChoice:
+class HostAssignment:
     """What to run on one host, with `--cluster`. The rest is placed automatically."""
 
     name: str
@@ -310,7 +332,7 @@ class HostChoice:
 
 
 @dataclass(frozen=True, slots=True)
-class External:
+class ExternalChain:
     """What the benchmark cannot find out about a chain that you run yourself."""
 
     target: str
@@ -327,11 +349,11 @@ class External:
 class Objective:
     """The service level objective (SLO). A load is sustainable if it meets the SLO."""
 
-    success_share: Annotated[float, Within(0.5, 1)]
+    success_share: Annotated[float, NumberRange(0.5, 1)]
     """Minimum fraction of orders, and of sessions, that must succeed."""
-    order_latency_ms: Annotated[float, Within(1)]
+    order_latency_ms: Annotated[float, NumberRange(1)]
     """Maximum order latency at `order_quantile`."""
-    order_quantile: Annotated[float, Within(0.5, 0.99999)]
+    order_quantile: Annotated[float, NumberRange(0.5, 0.99999)]
     """The quantile to which the latency limit applies, such as 0.99 for p99."""
 
     def is_met(self, is_served: bool, waited_ns: int) -> bool:
@@ -340,31 +362,31 @@ class Objective:
 
 
 @dataclass(frozen=True, slots=True)
-class Validity:
+class ValidityLimits:
     """Limits on the load generator. A trial that exceeds any of them is invalid."""
 
-    lag_p99_ms: Annotated[float, Within(0.1)]
+    lag_p99_ms: Annotated[float, NumberRange(0.1)]
     """Maximum p99 of the load generator's lag, which is how long after their scheduled
     time it sends requests.
     """
-    lag_share_of_p99: Annotated[float, Within(0, 1)]
+    lag_share_of_p99: Annotated[float, NumberRange(0, 1)]
     """Maximum p99 of the load generator's sending delay, as a fraction of the measured
     p99 latency. The larger of this limit and `lag_p99_ms` applies.
     """
-    generator_cpu_share: Annotated[float, Within(0.01, 1)]
+    generator_cpu_share: Annotated[float, NumberRange(0.01, 1)]
     """Maximum CPU use of a generator process, as a fraction of one core."""
-    dropped_share: Annotated[float, Within(0, 1)]
+    dropped_share: Annotated[float, NumberRange(0, 1)]
     """Maximum fraction of scheduled sessions that the load generator may fail to send.
     A value above 0.01 is treated as 0.01.
     """
-    reruns_max: Annotated[int, Within(0, 2)]
+    reruns_max: Annotated[int, NumberRange(0, 2)]
     """Maximum number of times that an invalid trial is repeated, if the time budget
     allows.
     """
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
+class LoadLevel:
     """One load level at which every target is measured. Set either `sessions_per_s` or
     `of_knee`. A scenario without load levels uses the rate in `[arrivals]`.
     """
@@ -373,7 +395,7 @@ class Load:
     """A unique name for the load. Required."""
     sessions_per_s: Rate | None
     """The arrival rate, which is the same for every target."""
-    of_knee: Annotated[float, Within(0.01, 1)] | None
+    of_knee: Annotated[float, NumberRange(0.01, 1)] | None
     """The arrival rate as a fraction of each target's maximum sustained rate. That
     maximum is found by the load sweep, which the `[knee]` table configures.
     """
@@ -383,60 +405,60 @@ class Load:
     """If set, every session at this load performs these operations, and the
     `[[session]]` tables are ignored.
     """
-    trials: Annotated[int, Within(1, 100)] | None = None
+    trials: Annotated[int, NumberRange(1, 100)] | None = None
     """A replacement for `trials.count` at this load."""
 
 
 @dataclass(frozen=True, slots=True)
-class Trials:
+class TrialSettings:
     """How often each load is measured."""
 
-    count: Annotated[int, Within(1, 100)] = 1
+    count: Annotated[int, NumberRange(1, 100)] = 1
     """Number of trials per load and target. Each trial starts new processes."""
-    with_fault: Annotated[int, Within(0, 100)] = 1
+    with_fault: Annotated[int, NumberRange(0, 100)] = 1
     """How many of the `count` trials include the scenario's faults."""
-    equivalence_ratio: Annotated[float, Within(1, 2)] = 1.1
+    equivalence_ratio: Annotated[float, NumberRange(1, 2)] = 1.1
     """Two results count as equivalent if the larger is at most this many times the
     smaller.
     """
 
 
 @dataclass(frozen=True, slots=True)
-class KneeSearch:
+class SweepSettings:
     """The load sweep, which finds each target's maximum sustained throughput (the
     knee). It makes short fixed-rate measurements, called probes. It raises the rate
     until the target misses the SLO, and then bisects. If the first rate fails, the
     sweep lowers it. A scenario without this table has no sweep.
     """
 
-    start_sessions_per_s: Annotated[float, Within(0.1, RATE_MAX)] = 100.0
+    start_sessions_per_s: Annotated[float, NumberRange(0.1, RATE_MAX)] = 100.0
     """The first arrival rate to try."""
-    sessions_per_s_max: Annotated[float, Within(0.1, RATE_MAX)] = 3200.0
+    sessions_per_s_max: Annotated[float, NumberRange(0.1, RATE_MAX)] = 3200.0
     """The highest rate to try."""
-    resolution: Annotated[float, Within(1.01, 2)] = 1.25
+    resolution: Annotated[float, NumberRange(1.01, 2)] = 1.25
     """The search ends when the lowest failed rate is at most this many times the
     highest sustained rate.
     """
     warmup_s: Seconds = 3.0
     """The warm-up before each measurement of the sweep."""
-    measured_s: SomeSeconds = 30.0
+    measured_s: PositiveSeconds = 30.0
     """Minimum duration of each measurement of the sweep. A measurement runs longer if
     it needs more orders to estimate the SLO's latency quantile.
     """
-    probes_max: Annotated[int, Within(1, 40)] = 12
+    probes_max: Annotated[int, NumberRange(1, 40)] = 12
     """Maximum number of rates to try."""
-    factor: Annotated[float, Within(1.01, 10)] = 2.0
+    factor: Annotated[float, NumberRange(1.01, 10)] = 2.0
     """The factor by which the rate is raised from step to step, until a rate fails."""
-    repeats: Annotated[int, Within(1, 9)] = 1
+    repeats: Annotated[int, NumberRange(1, 9)] = 1
     """Maximum number of valid measurements at each end of the final range, which must
     be odd. Their majority decides. The default is 3 unless `size` is `quick`. The
     missed end may always get 3.
     """
     sessions_per_s_min: Rate | None = None
     """The lowest rate to try. The default is a sixteenth of the first rate."""
-    order_quantile: Annotated[float, Within(0.5, 0.99999)] | None = None
+    order_quantile: Annotated[float, NumberRange(0.5, 0.99999)] | None = None
     """A replacement for `objective.order_quantile` during the sweep."""
-    orders: Annotated[int, Within(20, 1_000_000)] | None = None
+    orders: Annotated[int, NumberRange(20, 1_000_000)] | None = None
     """Number of orders that each measurement of the sweep needs. By default, it is
     enough to estimate the SLO's latency quantile. Set a lower number only for a smoke
     test.
@@ -445,7 +467,7 @@ class KneeSearch:
     """Whether to run the sweep right after the target's first valid trial, reusing its
     processes once they have recovered. Otherwise the sweep starts new processes.
     """
-    server_cores: Annotated[float, Within(0, 1024)] | None = None
+    server_cores: Annotated[float, NumberRange(0, 1024)] | None = None
     """The CPU allowance of each server during the sweep, in cores: at least 0.05, or 0
     to let the servers share the machine. The default is one core if the machine has
     enough of them, and otherwise the largest fraction that it can give every server.
@@ -474,12 +496,12 @@ class Scenario:
     sessions: tuple[SessionKind, ...]
     faults: tuple[Fault, ...]
     objective: Objective
-    validity: Validity
+    validity: ValidityLimits
     primary: tuple[str, ...]
     targets: tuple[str, ...]
-    trials: Trials
-    loads: tuple[Load, ...]
-    knee: KneeSearch | None
+    trials: TrialSettings
+    loads: tuple[LoadLevel, ...]
+    knee: SweepSettings | None
     client: str
     source: str
     past_orders: int = 0
@@ -492,9 +514,9 @@ class Scenario:
     """Whether client sessions stop when the load ends, instead of finishing their
     remaining steps. The load sweep sets this.
     """
-    hosts: tuple[HostChoice, ...] = ()
+    hosts: tuple[HostAssignment, ...] = ()
     first_port: int = FIRST_PORT
-    externals: tuple[External, ...] = ()
+    externals: tuple[ExternalChain, ...] = ()
     workload: WorkloadProfile = SHOP
 
     @property
@@ -532,14 +554,14 @@ class Scenario:
         return tuple(name for name in self.workload.names if name in used)
 
 
-DECLARED = Load("declared", None, None, with_fault=True)
+DEFAULT_LOAD = LoadLevel("declared", None, None, with_fault=True)
 
 
-def loads_of(scenario: Scenario) -> tuple[Load, ...]:
+def load_levels(scenario: Scenario) -> tuple[LoadLevel, ...]:
     """Return the scenario's load levels. If it has none, return a single load that uses
     the rate in `[arrivals]`.
     """
-    return scenario.loads or (DECLARED,)
+    return scenario.loads or (DEFAULT_LOAD,)
 
 
 def faults_for(scenario: Scenario, target: str, trial: str = "") -> tuple[Fault, ...]:
@@ -550,8 +572,8 @@ def faults_for(scenario: Scenario, target: str, trial: str = "") -> tuple[Fault,
     faults with an empty `targets` field are returned.
     """
     faults = [fault for fault in scenario.faults if fault.trial == trial]
-    named = tuple(fault for fault in faults if target in fault.targets)
-    return named or tuple(fault for fault in faults if not fault.targets)
+    targeted = tuple(fault for fault in faults if target in fault.targets)
+    return targeted or tuple(fault for fault in faults if not fault.targets)
 
 
 def trial_scenario(
@@ -574,14 +596,18 @@ def trial_scenario(
     if not with_fault:
         phases = Phases(phases.warmup_s, phases.baseline_s, 0.0, 0.0)
     elif holds := [fault.hold_s for fault in faults if fault.hold_s is not None]:
-        phases = phases.holding(max(holds))
-    own = replace(scenario, phases=phases, faults=faults)
+        phases = phases.with_after_fault(max(holds))
+    derived = replace(scenario, phases=phases, faults=faults)
     for load in scenario.loads:
         if load.name == load_name and load.steps:
-            own = replace(own, sessions=(SessionKind(load.name, 1.0, load.steps),))
+            derived = replace(
+                derived, sessions=(SessionKind(load.name, 1.0, load.steps),)
+            )
     if sessions_per_s is None:
-        return own
-    return replace(own, arrivals=(RatePoint(0.0, sessions_per_s),), site_arrivals=())
+        return derived
+    return replace(
+        derived, arrivals=(RatePoint(0.0, sessions_per_s),), site_arrivals=()
+    )
 
 
 def probe_scenario(scenario: Scenario, sessions_per_s: float) -> Scenario:
@@ -603,7 +629,9 @@ def probe_scenario(scenario: Scenario, sessions_per_s: float) -> Scenario:
     )
 
 
-def own_scenario(scenario: Scenario, target: str, facts: Mapping[str, Any]) -> Scenario:
+def stored_trial_scenario(
+    scenario: Scenario, target: str, facts: Mapping[str, Any]
+) -> Scenario:
     """Return the scenario of a stored trial, from the trial's saved metadata."""
     if "load_name" not in facts:
         return scenario
@@ -611,7 +639,7 @@ def own_scenario(scenario: Scenario, target: str, facts: Mapping[str, Any]) -> S
     return trial_scenario(scenario, target, rate, with_fault, facts["load_name"])
 
 
-def rate_of(load: Load, knee_sessions_per_s: float | None) -> float | None:
+def load_rate(load: LoadLevel, knee_sessions_per_s: float | None) -> float | None:
     """Return a load's sessions per second, given the target's maximum sustained rate.
     None means that the rate in `[arrivals]` applies.
     """
@@ -621,7 +649,7 @@ def rate_of(load: Load, knee_sessions_per_s: float | None) -> float | None:
     return load.of_knee * knee_sessions_per_s
 
 
-def arrivals_of(
+def daily_arrival_curve(
     curve: str,
     requests_per_day: float,
     day_s: float,
@@ -636,11 +664,11 @@ def arrivals_of(
     ahead, part = divmod(utc_offset_h, 1)
     by_clock = CURVES[curve]
     weights = [
-        by_clock[int(hour + ahead) % HOURS] * (1 - part)
-        + by_clock[int(hour + ahead + 1) % HOURS] * part
-        for hour in range(HOURS)
+        by_clock[int(hour + ahead) % HOURS_PER_DAY] * (1 - part)
+        + by_clock[int(hour + ahead + 1) % HOURS_PER_DAY] * part
+        for hour in range(HOURS_PER_DAY)
     ]
-    hour_s = day_s / HOURS
+    hour_s = day_s / HOURS_PER_DAY
     midnight = (weights[0] + weights[-1]) / 2
     shape = [
         (0.0, midnight),
@@ -648,11 +676,11 @@ def arrivals_of(
         (day_s, midnight),
     ]
     sessions = requests_per_day / requests_per_session
-    scale = sessions / area(shape)
+    scale = sessions / area_under_curve(shape)
     return tuple(RatePoint(at_s, weight * scale) for at_s, weight in shape)
 
 
-def area(points: list[tuple[float, float]]) -> float:
+def area_under_curve(points: list[tuple[float, float]]) -> float:
     """Return the area under a piecewise linear curve."""
     return sum(
         (right[0] - left[0]) * (left[1] + right[1]) / 2

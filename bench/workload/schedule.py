@@ -50,19 +50,19 @@ class Session:
     steps: tuple[Step, ...]
 
 
-class Schedule(Sequence[Session]):
+class LazySchedule(Sequence[Session]):
     """A lazy sequence that regenerates its sessions on every iteration, for runs that
     would not fit into memory.
     """
 
     def __init__(self, make: Callable[[], Iterator[Session]]) -> None:
-        self._make = make
+        self._generate = make
 
     def __iter__(self) -> Iterator[Session]:
-        return self._make()
+        return self._generate()
 
     def __len__(self) -> int:
-        return sum(1 for _ in self._make())
+        return sum(1 for _ in self._generate())
 
     @overload
     def __getitem__(self, at: int) -> Session: ...
@@ -75,13 +75,13 @@ class Schedule(Sequence[Session]):
         Negative indices are not supported.
         """
         if isinstance(at, slice):
-            return tuple(islice(self._make(), at.start, at.stop, at.step))
-        for session in islice(self._make(), at, None):
+            return tuple(islice(self._generate(), at.start, at.stop, at.step))
+        for session in islice(self._generate(), at, None):
             return session
         raise IndexError(at)
 
 
-def schedule(
+def make_schedule(
     scenario: Scenario, seed: int, designs: int, kept_max: int | None = None
 ) -> Sequence[Session]:
     """Return all client sessions of a trial, in order of arrival.
@@ -92,7 +92,7 @@ def schedule(
     most = KEPT_SESSIONS_MAX if kept_max is None else kept_max
     if expected_sessions(scenario) <= most:
         return make_plan(scenario, seed, designs)
-    return Schedule(lambda: _sessions(scenario, seed, designs))
+    return LazySchedule(lambda: _generate_sessions(scenario, seed, designs))
 
 
 def expected_sessions(scenario: Scenario) -> float:
@@ -107,28 +107,32 @@ def expected_sessions(scenario: Scenario) -> float:
 
 def make_plan(scenario: Scenario, seed: int, designs: int) -> tuple[Session, ...]:
     """Return all sessions in order of arrival. `designs` is the catalogue's size."""
-    return tuple(_sessions(scenario, seed, designs))
+    return tuple(_generate_sessions(scenario, seed, designs))
 
 
-def _sessions(scenario: Scenario, seed: int, designs: int) -> Iterator[Session]:
+def _generate_sessions(
+    scenario: Scenario, seed: int, designs: int
+) -> Iterator[Session]:
     arrivals = Random(f"{seed}/arrivals")
     choices = Random(f"{seed}/choices")
     weights = tuple(accumulate(kind.weight for kind in scenario.sessions))
-    wanted = zipf_cumulative(designs, scenario.zipf_exponent)
-    visitors = Visitors(scenario, seed)
+    popularity = zipf_cumulative(designs, scenario.zipf_exponent)
+    visitors = CustomerPicker(scenario, seed)
     for number, start_s in enumerate(
         arrival_times(arrivals, scenario.arrivals, scenario.phases.load_s)
     ):
-        kind = scenario.sessions[_pick(choices, weights)]
-        steps = _steps(scenario, kind, choices, wanted)
+        kind = scenario.sessions[_weighted_choice(choices, weights)]
+        steps = _generate_steps(scenario, kind, choices, popularity)
         steps = tuple(
             _with_reference(step, seed, number, position)
             for position, step in enumerate(steps)
         )
-        yield Session(number, start_s, visitors.next(start_s), kind.name, steps)
+        yield Session(
+            number, start_s, visitors.next_customer(start_s), kind.name, steps
+        )
 
 
-class Visitors:
+class CustomerPicker:
     """Picks the customer for each session, round-robin.
 
     With several sites, a site is first drawn at random. Sites are weighted by their
@@ -138,30 +142,32 @@ class Visitors:
     def __init__(self, scenario: Scenario, seed: int) -> None:
         self._scenario = scenario
         self._random = Random(f"{seed}/sites")
-        self._came = [0] * max(1, len(scenario.sites))
+        self._arrivals_by_site = [0] * max(1, len(scenario.sites))
 
-    def next(self, at_s: float) -> int:
+    def next_customer(self, at_s: float) -> int:
         """Return the customer for a session that arrives at `at_s`."""
         scenario, site = self._scenario, 0
         if scenario.sites:
             shares = [site.share for site in scenario.sites]
             if scenario.site_arrivals:
                 shares = [rate_at(points, at_s) for points in scenario.site_arrivals]
-            site = _pick(self._random, tuple(accumulate(shares)))
-        number, count = self._came[site], len(self._came)
-        self._came[site] += 1
-        inside = number % customers_in(scenario.customers, site, count)
-        return customer_of(inside, site, count)
+            site = _weighted_choice(self._random, tuple(accumulate(shares)))
+        number, count = self._arrivals_by_site[site], len(self._arrivals_by_site)
+        self._arrivals_by_site[site] += 1
+        index_in_site = number % shard_customer_count(scenario.customers, site, count)
+        return global_customer_number(index_in_site, site, count)
 
 
-def fault_moments(fault: Fault, seed: str) -> list[float]:
+def fault_times_s(fault: Fault, seed: str) -> list[float]:
     """Return the times at which to inject a fault, in seconds since the start of the
     fault phase. The times are the same for every target.
     """
     if not fault.within_s:
         return [fault.at_s]
     random = Random(f"{seed}/faults")
-    return sorted(random.uniform(fault.at_s, fault.last_s) for _ in range(fault.times))
+    return sorted(
+        random.uniform(fault.at_s, fault.latest_start_s) for _ in range(fault.times)
+    )
 
 
 def arrival_times(
@@ -197,8 +203,8 @@ def zipf_cumulative(count: int, exponent: float) -> tuple[float, ...]:
     )
 
 
-def _steps(
-    scenario: Scenario, kind: SessionKind, random: Random, wanted: Sequence[float]
+def _generate_steps(
+    scenario: Scenario, kind: SessionKind, random: Random, popularity: Sequence[float]
 ) -> tuple[Step, ...]:
     steps = []
     for position, operation in enumerate(kind.steps):
@@ -209,7 +215,7 @@ def _steps(
             Step(
                 operation,
                 min(think_ms, scenario.think.max_ms),
-                _pick(random, wanted),
+                _weighted_choice(random, popularity),
                 random.randint(1, scenario.quantity_max),
                 "",
             )
@@ -222,7 +228,7 @@ def _with_reference(step: Step, seed: int, session: int, position: int) -> Step:
     return Step(step.operation, step.think_ms, step.design, step.quantity, digest)
 
 
-def _pick(random: Random, cumulative: Sequence[float]) -> int:
+def _weighted_choice(random: Random, cumulative: Sequence[float]) -> int:
     return bisect_right(
         cumulative, random.random() * cumulative[-1], 0, len(cumulative) - 1
     )
@@ -245,36 +251,46 @@ def shard_plan(plan: Sequence[Session], shard: int, shards: int) -> Sequence[Ses
     Customer numbers are unchanged.
     """
 
-    def mine() -> Iterator[Session]:
+    def shard_sessions() -> Iterator[Session]:
         return (s for s in plan if shard_of(s.customer, shards) == shard)
 
-    return Schedule(mine) if isinstance(plan, Schedule) else list(mine())
+    return (
+        LazySchedule(shard_sessions)
+        if isinstance(plan, LazySchedule)
+        else list(shard_sessions())
+    )
 
 
-def plan_inside(plan: Sequence[Session], shard: int, shards: int) -> Sequence[Session]:
+def renumbered_shard_plan(
+    plan: Sequence[Session], shard: int, shards: int
+) -> Sequence[Session]:
     """Return the sessions of one shard (a subset of the customers), with those
     customers renumbered from 0.
     """
-    mine = shard_plan(plan, shard, shards)
+    shard_sessions = shard_plan(plan, shard, shards)
 
-    def inside() -> Iterator[Session]:
-        return (counted_inside(session, shards) for session in mine)
+    def renumbered() -> Iterator[Session]:
+        return (with_shard_customer(session, shards) for session in shard_sessions)
 
-    return Schedule(inside) if isinstance(plan, Schedule) else list(inside())
+    return (
+        LazySchedule(renumbered)
+        if isinstance(plan, LazySchedule)
+        else list(renumbered())
+    )
 
 
-def customers_in(customers: int, shard: int, shards: int) -> int:
+def shard_customer_count(customers: int, shard: int, shards: int) -> int:
     """Return how many of the customers are assigned to the shard `shard`."""
     return len(range(shard, customers, shards))
 
 
-def counted_inside(session: Session, shards: int) -> Session:
+def with_shard_customer(session: Session, shards: int) -> Session:
     """Return the session with its customer renumbered from 0 within the customer's
     shard.
     """
     return replace(session, customer=session.customer // shards)
 
 
-def customer_of(inside: int, shard: int, shards: int) -> int:
+def global_customer_number(inside: int, shard: int, shards: int) -> int:
     """Convert a customer's number within its shard (`inside`) to its global number."""
     return inside * shards + shard

@@ -13,13 +13,19 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Self, TypeAlias
 
-from chandlery.bench.errors import BenchError, Fields, nearest, reading, shown
+from chandlery.bench.errors import (
+    BenchError,
+    Fields,
+    converting_read_errors,
+    format_redacted_value,
+    suggest_closest_name,
+)
 from chandlery.common.documents import did_you_mean, parse_toml
 
 Tables: TypeAlias = dict[str, Any]
-SHIPPED = Path(__file__).parent / "scenarios"
-DEFAULTS = Path(__file__).with_name("defaults.toml")
-PREFERRED: Tables = {"client": "httptools", "retry": {"jitter": 0.5}}
+SHIPPED_SCENARIOS_DIR = Path(__file__).parent / "scenarios"
+DEFAULTS_PATH = Path(__file__).with_name("defaults.toml")
+PREFERRED_DEFAULTS: Tables = {"client": "httptools", "retry": {"jitter": 0.5}}
 """Preferred defaults for the HTTP library and the retry jitter.
 
 They apply only to scenario files that use `extends` or rely on some other default. A
@@ -27,43 +33,47 @@ fully specified file gets aiohttp and no retry jitter instead.
 """
 
 
-def completed(own: Tables, where: str) -> Tables:
+def with_defaults(own: Tables, where: str) -> Tables:
     """Return the tables with inherited and default settings filled in."""
-    tables = _inherited(own, where)
-    defaults = _read(DEFAULTS) | {"name": Path(where).stem}
+    tables = _with_inherited(own, where)
+    defaults = _read_tables(DEFAULTS_PATH) | {"name": Path(where).stem}
     if not tables.get("fault"):
         defaults["phases"] |= {"guard_s": 0, "after_fault_s": 0}
     arrivals = tables.get("arrivals")
     if isinstance(arrivals, dict) and type(arrivals.get("day_s")) in (int, float):
         defaults["phases"] |= {"warmup_s": 0, "baseline_s": arrivals["day_s"]}
-    tables = _merged(defaults, tables)
-    return own if tables == own else _merged(PREFERRED, tables)
+    tables = _merge_tables(defaults, tables)
+    return own if tables == own else _merge_tables(PREFERRED_DEFAULTS, tables)
 
 
-def _inherited(own: Tables, where: str) -> Tables:
-    if "extends" not in own:
-        return own
-    own = dict(own)
-    name, names = own.pop("extends"), sorted(p.stem for p in SHIPPED.glob("*.toml"))
+def _with_inherited(file_tables: Tables, where: str) -> Tables:
+    if "extends" not in file_tables:
+        return file_tables
+    file_tables = dict(file_tables)
+    name, names = (
+        file_tables.pop("extends"),
+        sorted(p.stem for p in SHIPPED_SCENARIOS_DIR.glob("*.toml")),
+    )
     if name not in names:
         raise BenchError(
-            f"{where}.extends: {shown(name)} is not a shipped scenario; choose from "
-            f"{', '.join(names)}{nearest(str(name), names)}"
+            f"{where}.extends: {format_redacted_value(name)} is not a shipped "
+            "scenario; choose from "
+            f"{', '.join(names)}{suggest_closest_name(str(name), names)}"
         )
-    parent = _inherited(_read(SHIPPED / f"{name}.toml"), name)
+    parent = _with_inherited(_read_tables(SHIPPED_SCENARIOS_DIR / f"{name}.toml"), name)
     for key in ("name", "summary"):
         parent.pop(key, None)
-    return _merged(parent, own)
+    return _merge_tables(parent, file_tables)
 
 
-def _read(path: Path) -> Tables:
-    with reading():
+def _read_tables(path: Path) -> Tables:
+    with converting_read_errors():
         return parse_toml(path.read_text(encoding="utf-8"), path.name)
 
 
-def _merged(base: Tables, own: Tables) -> Tables:
-    merged = base | own
-    for key, value in own.items():
+def _merge_tables(base: Tables, overrides: Tables) -> Tables:
+    merged = base | overrides
+    for key, value in overrides.items():
         below = base.get(key)
         if isinstance(below, dict) and value is False:
             del merged[key]
@@ -76,17 +86,17 @@ def _merged(base: Tables, own: Tables) -> Tables:
     return merged
 
 
-class Problems:
+class ScenarioErrors:
     """The error messages for one scenario file (`lines`), and the names of the
-    top-level settings that have errors (`broken`).
+    top-level settings that have errors (`invalid_settings`).
     """
 
     def __init__(self) -> None:
         self.lines: list[str] = []
-        self.broken: set[str] = set()
+        self.invalid_settings: set[str] = set()
 
     @contextmanager
-    def collected(self, setting: str) -> Iterator[None]:
+    def collecting(self, setting: str) -> Iterator[None]:
         """Catch a BenchError in the `with` block, and record it as an error in
         `setting`.
         """
@@ -98,7 +108,7 @@ class Problems:
     def add(self, setting: str, line: str) -> None:
         """Record an error."""
         self.lines.append(line)
-        self.broken.add(setting)
+        self.invalid_settings.add(setting)
 
     def raise_all(self) -> None:
         """Raise one BenchError that lists every error, if there are any."""
@@ -112,28 +122,30 @@ class Problems:
 class LenientFields(Fields):
     """A reader for a TOML table that collects errors instead of raising them.
 
-    An invalid field is read as None, so check `problems.broken` before using the
-    values.
+    An invalid field is read as None, so check `problems.invalid_settings` before using
+    the values.
     """
 
-    problems: Problems
+    problems: ScenarioErrors
     setting = ""
 
     @classmethod
-    def of(cls, table: object, where: str, problems: Problems, setting: str) -> Self:
+    def of(
+        cls, table: object, where: str, problems: ScenarioErrors, setting: str
+    ) -> Self:
         """Return a reader for `table` that records its errors under `setting`."""
         fields = cls(table, where)
         fields.problems, fields.setting = problems, setting
         return fields
 
-    def inner(self, name: str) -> Self:
+    def read_table(self, name: str) -> Self:
         """Return a reader for the nested table `name`."""
-        where = f"{self.where}.{name}"
-        return self.of(self.take(name), where, self.problems, self.setting or name)
+        where = f"{self.table_name}.{name}"
+        return self.of(self.read_raw(name), where, self.problems, self.setting or name)
 
-    def list_of(self, name: str, default: object = ...) -> Iterator[Self]:
+    def read_tables(self, name: str, default: object = ...) -> Iterator[Self]:
         """Yield a reader for each table in the list `name`."""
-        for item in super().list_of(name, default):
+        for item in super().read_tables(name, default):
             item.problems, item.setting = self.problems, self.setting or name
             yield item
 
@@ -147,13 +159,16 @@ class LenientFields(Fields):
             self.problems.add(setting, str(error))
             return None
 
-    def finish(self) -> None:
+    def reject_unknown(self) -> None:
         """Record an "unknown field" error for every field that was never read."""
-        known = self._asked | self._expected
-        for name in sorted(self._table.keys() - known):
-            line = f"unknown field {shown(name)}; {did_you_mean(name, known)}"
-            self.problems.add(self.setting or name, f"{self.where}: {line}")
+        known_fields = self._read_names | self._expected_names
+        for name in sorted(self._table.keys() - known_fields):
+            line = (
+                f"unknown field {format_redacted_value(name)}; "
+                f"{did_you_mean(name, known_fields)}"
+            )
+            self.problems.add(self.setting or name, f"{self.table_name}: {line}")
 
-    def _typed(self, name: str, hint: Any, default: object) -> Any:
-        reader = partial(super()._typed, name, hint, default)
+    def _read_typed(self, name: str, hint: Any, default: object) -> Any:
+        reader = partial(super()._read_typed, name, hint, default)
         return self.read(self.setting or name, reader)

@@ -1,7 +1,7 @@
 """Geographic sites, their round-trip times, and the placement of components on them.
 
-    sites = read_sites(fields.list_of("site"))
-    plan = placement(sites, components_of(spec))
+    sites = read_sites(fields.read_tables("site"))
+    plan = place_on_sites(sites, components_of(spec))
     plan.site_of["db2"], plan.why
 
 `cities.toml` lists round-trip times between well-known cities, with their source. A
@@ -18,10 +18,15 @@ from importlib.resources import files
 from itertools import cycle, islice
 from typing import Any
 
-from chandlery.bench.errors import BenchError, Fields, nearest, shown
+from chandlery.bench.errors import (
+    BenchError,
+    Fields,
+    format_redacted_value,
+    suggest_closest_name,
+)
 from chandlery.common.documents import parse_toml
 
-CITIES = "cities.toml"
+CITIES_FILE = "cities.toml"
 SITES_MAX = 12
 ROUND_TRIP_MS_MAX = 1000.0
 FIELDS = ("name", "share", "utc_offset_h", "round_trips_ms", "holds")
@@ -65,120 +70,131 @@ class Placement:
 @cache
 def cities() -> Mapping[str, Mapping[str, Any]]:
     """Return the shipped cities, with time zones, coordinates and round-trip times."""
-    path = files("chandlery.bench.workload") / CITIES
-    return parse_toml(path.read_text(encoding="utf-8"), CITIES)
+    path = files("chandlery.bench.workload") / CITIES_FILE
+    return parse_toml(path.read_text(encoding="utf-8"), CITIES_FILE)
 
 
 def city_tables(names: str) -> str:
     """Convert a `--sites` value to a scenario's `[[site]]` tables in TOML. Raises
     BenchError for an unknown city.
     """
-    found = [name.strip().lower() for name in names.split(",")]
-    for name in found:
+    city_names = [name.strip().lower() for name in names.split(",")]
+    for name in city_names:
         if name not in cities():
             raise BenchError(
-                f"--sites: there is no city {shown(name)}; a [[site]] of a scenario "
+                f"--sites: there is no city {format_redacted_value(name)}; a [[site]] "
+                "of a scenario "
                 f"may be anywhere, and these are known: {', '.join(cities())}"
-                f"{nearest(name, cities())}"
+                f"{suggest_closest_name(name, cities())}"
             )
-    return "".join(f'\n[[site]]\nname = "{name}"\n' for name in found)
+    return "".join(f'\n[[site]]\nname = "{name}"\n' for name in city_names)
 
 
 def sites_of(names: str) -> tuple[Site, ...]:
     """Parse a `--sites` value."""
     document = parse_toml(city_tables(names), "--sites")
-    return read_sites(Fields(document, "--sites").list_of("site"))
+    return read_sites(Fields(document, "--sites").read_tables("site"))
 
 
 def read_sites(tables: Iterable[Fields]) -> tuple[Site, ...]:
     """Read a scenario's sites. Raises BenchError if a round-trip time is unknown."""
-    found, told = [], []
+    sites, declared = [], []
     for table in tables:
-        table.expect(FIELDS)
+        table.declare_names(FIELDS)
         name = table.text("name")
-        known = cities().get(name, {})
-        offset_h = table.number(
-            "utc_offset_h", known.get("utc_offset_h", 0.0), low=-12.0, high=14.0
+        city = cities().get(name, {})
+        offset_h = table.read_number(
+            "utc_offset_h", city.get("utc_offset_h", 0.0), low=-12.0, high=14.0
         )
-        share = table.number("share", 1.0, low=0.0, high=1e6)
-        found.append(Site(name, share, offset_h, (), table.texts("holds", ())))
-        told.append(_distances(table))
-        table.finish()
-    names = [site.name for site in found]
+        share = table.read_number("share", 1.0, low=0.0, high=1e6)
+        sites.append(Site(name, share, offset_h, (), table.read_strings("holds", ())))
+        declared.append(_read_round_trips(table))
+        table.reject_unknown()
+    names = [site.name for site in sites]
     if not 2 <= len(names) <= SITES_MAX or len({*names}) < len(names):
         raise BenchError(f"[[site]]: 2 to {SITES_MAX} sites, each with its own name")
-    if not any(site.share for site in found):
+    if not any(site.share for site in sites):
         raise BenchError("[[site]]: at least one site needs a share above 0")
-    own = {
+    declared_rtts = {
         frozenset((name, other)): ms
-        for name, distances in zip(names, told, strict=True)
+        for name, distances in zip(names, declared, strict=True)
         for other, ms in distances.items()
     }
-    for pair in own:
+    for pair in declared_rtts:
         if unknown := pair - {*names}:
             raise BenchError(
-                f"[[site]].round_trips_ms: {shown(min(unknown))} is not a site of this "
-                "scenario"
+                f"[[site]].round_trips_ms: {format_redacted_value(min(unknown))} is "
+                "not a site of this scenario"
             )
     return tuple(
-        replace(site, round_trips_ms=tuple(_between(site.name, o, own) for o in names))
-        for site in found
+        replace(
+            site,
+            round_trips_ms=tuple(
+                _round_trip_ms(site.name, o, declared_rtts) for o in names
+            ),
+        )
+        for site in sites
     )
 
 
-def _distances(table: Fields) -> dict[str, float]:
+def _read_round_trips(table: Fields) -> dict[str, float]:
     if not table.has("round_trips_ms"):
         return {}
-    inner = table.inner("round_trips_ms")
-    names = table.take("round_trips_ms")
-    return {name: inner.number(name, high=ROUND_TRIP_MS_MAX) for name in names}
+    inner = table.read_table("round_trips_ms")
+    names = table.read_raw("round_trips_ms")
+    return {name: inner.read_number(name, high=ROUND_TRIP_MS_MAX) for name in names}
 
 
-def _between(one: str, other: str, own: Mapping[frozenset[str], float]) -> float:
+def _round_trip_ms(
+    one: str, other: str, declared_rtts: Mapping[frozenset[str], float]
+) -> float:
     if one == other:
         return 0.0
-    if (ms := own.get(frozenset((one, other)))) is not None:
+    if (ms := declared_rtts.get(frozenset((one, other)))) is not None:
         return ms
-    for here, there in ((one, other), (other, one)):
-        shipped = cities().get(here, {}).get("round_trips_ms", {})
-        if there in shipped:
-            return float(shipped[there])
+    for source, destination in ((one, other), (other, one)):
+        shipped = cities().get(source, {}).get("round_trips_ms", {})
+        if destination in shipped:
+            return float(shipped[destination])
     raise BenchError(
-        f"[[site]]: how far is {shown(one)} from {shown(other)}? Say it in "
+        f"[[site]]: how far is {format_redacted_value(one)} from "
+        f"{format_redacted_value(other)}? Say it in "
         f"round_trips_ms of one of them; shipped are: {', '.join(cities())}"
     )
 
 
-def centre_of(sites: Sequence[Site]) -> int:
+def central_site(sites: Sequence[Site]) -> int:
     """Return the site with the lowest mean round-trip time to all customers."""
-    return nearest_to_all(sites, 1)[0]
+    return choose_central_sites(sites, 1)[0]
 
 
-def nearest_to_all(sites: Sequence[Site], count: int) -> list[int]:
+def choose_central_sites(sites: Sequence[Site], count: int) -> list[int]:
     """Choose `count` sites so that the mean round-trip time from a customer to the
     nearest chosen site is low. Sites are added greedily, so the result for a smaller
     `count` is a prefix of the result for a larger one.
     """
     chosen: list[int] = []
     for _ in range(min(count, len(sites))):
-        left = [number for number in range(len(sites)) if number not in chosen]
-        chosen.append(min(left, key=lambda n: _mean_way_ms(sites, [*chosen, n])))
+        remaining = [number for number in range(len(sites)) if number not in chosen]
+        chosen.append(
+            min(remaining, key=lambda n: _mean_round_trip_ms(sites, [*chosen, n]))
+        )
     return chosen
 
 
-def _mean_way_ms(sites: Sequence[Site], entrances: Sequence[int]) -> float:
-    return sum(s.share * min(s.round_trips_ms[n] for n in entrances) for s in sites)
+def _mean_round_trip_ms(sites: Sequence[Site], entry_sites: Sequence[int]) -> float:
+    return sum(s.share * min(s.round_trips_ms[n] for n in entry_sites) for s in sites)
 
 
-def by_distance(sites: Sequence[Site], site: int) -> list[int]:
+def sites_by_distance(sites: Sequence[Site], site: int) -> list[int]:
     """Return the indices of all sites, sorted by round-trip time from `site`."""
     return sorted(range(len(sites)), key=lambda n: sites[site].round_trips_ms[n])
 
 
-def placement(sites: Sequence[Site], roles: Mapping[str, str]) -> Placement:
+def place_on_sites(sites: Sequence[Site], roles: Mapping[str, str]) -> Placement:
     """Assign a target's components to sites. `roles` maps components to roles."""
-    centre = centre_of(sites)
-    elsewhere = by_distance(sites, centre)[1:]
+    centre = central_site(sites)
+    other_sites = sites_by_distance(sites, centre)[1:]
     of_role: dict[str, list[str]] = {}
     for name, role in roles.items():
         if role != PRIMARY_ROLE:
@@ -186,60 +202,67 @@ def placement(sites: Sequence[Site], roles: Mapping[str, str]) -> Placement:
     site_of: dict[str, int] = {}
     is_regional = len(of_role.get(BALANCER, ())) > 1 and DNS in of_role
     for role, names in of_role.items():
-        stands: Iterable[int] = cycle([centre])
+        site_numbers: Iterable[int] = cycle([centre])
         if role == DATABASE:
-            stands = [centre, *islice(cycle(elsewhere), len(names) - 1)]
+            site_numbers = [centre, *islice(cycle(other_sites), len(names) - 1)]
         elif role == VALIDATOR:
-            stands = cycle(nearest_to_all(sites, len(names)))
+            site_numbers = cycle(choose_central_sites(sites, len(names)))
         # Followers go first to the sites that have no validator.
         elif role == FOLLOWER:
-            ranked = cycle(nearest_to_all(sites, len(sites)))
-            stands = islice(ranked, len(of_role.get(VALIDATOR, ())), None)
+            ranked = cycle(choose_central_sites(sites, len(sites)))
+            site_numbers = islice(ranked, len(of_role.get(VALIDATOR, ())), None)
         # Put edge servers at sites other than the load balancer's site.
         elif role == EDGE:
-            stands = cycle(nearest_to_all(sites, 1 + len(names))[1:])
+            site_numbers = cycle(choose_central_sites(sites, 1 + len(names))[1:])
         # Alternate between two sites: the site nearest to the customers on average, and
         # the site of the first standby database.
         elif is_regional:
-            stands = cycle([centre, elsewhere[0]])
-        site_of |= dict(zip(names, stands, strict=False))
-    wished = _wished(sites, roles)
-    return Placement(site_of | wished, _why(sites, of_role, site_of | wished, wished))
+            site_numbers = cycle([centre, other_sites[0]])
+        site_of |= dict(zip(names, site_numbers, strict=False))
+    explicit = _explicit_placements(sites, roles)
+    return Placement(
+        site_of | explicit,
+        _explain_placement(sites, of_role, site_of | explicit, explicit),
+    )
 
 
-def roles_only_in(
+def roles_only_at_site(
     sites: Sequence[Site], roles: Mapping[str, str], place: str
 ) -> set[str]:
     """Return the roles whose components are all at the site `place`."""
-    site_of = placement(sites, roles).site_of
-    elsewhere = {roles[name] for name, at in site_of.items() if sites[at].name != place}
-    return {roles[name] for name in site_of} - elsewhere
+    site_of = place_on_sites(sites, roles).site_of
+    roles_elsewhere = {
+        roles[name] for name, at in site_of.items() if sites[at].name != place
+    }
+    return {roles[name] for name in site_of} - roles_elsewhere
 
 
-def _wished(sites: Sequence[Site], roles: Mapping[str, str]) -> dict[str, int]:
+def _explicit_placements(
+    sites: Sequence[Site], roles: Mapping[str, str]
+) -> dict[str, int]:
     """Return the site index of each component that the scenario places explicitly. A
     placement by component name overrides a placement by role.
     """
-    found: dict[str, int] = {}
+    site_of: dict[str, int] = {}
     for by_role in (True, False):
         for number, site in enumerate(sites):
             for name, role in roles.items():
                 if role != PRIMARY_ROLE and (role if by_role else name) in site.holds:
-                    found[name] = number
-    return found
+                    site_of[name] = number
+    return site_of
 
 
-def _why(
+def _explain_placement(
     sites: Sequence[Site],
     of_role: Mapping[str, Sequence[str]],
     site_of: Mapping[str, int],
-    wished: Mapping[str, int],
+    explicit: Mapping[str, int],
 ) -> str:
     def where(names: Iterable[str]) -> str:
         *most, last = dict.fromkeys(sites[site_of[name]].name for name in names)
         return f"{', '.join(most)} and {last}" if most else last
 
-    if wished:
+    if explicit:
         stand = (f"{name} in {sites[at].name}" for name, at in site_of.items())
         return f"The scenario places {', '.join(stand)}."
     if validators := of_role.get(VALIDATOR):
@@ -262,19 +285,19 @@ def _why(
             f"Load balancers and web servers are in {where(balancers)}, with DNS "
             f"failover. The database nodes are in {where(of_role[DATABASE])}, {quorum}."
         )
-    centre = sites[centre_of(sites)].name
+    centre = sites[central_site(sites)].name
     first, *copies = of_role.get(DATABASE, [""])
     parts = "The web servers and the database are" if first else "The server is"
     if copies:
         parts = "The web servers and the primary database are"
-    told = f"{parts} in {centre}, the site nearest to the clients on average. "
+    explanation = f"{parts} in {centre}, the site nearest to the clients on average. "
     if copies:
-        told += (
+        explanation += (
             f"The standbys are in {where(copies)}, so an acknowledged order survives "
             "the loss of any one site"
         )
     else:
-        told += "Losing that site loses the orders"
+        explanation += "Losing that site loses the orders"
     if edges := of_role.get(EDGE):
-        told += f". Edge caches in {where(edges)} serve pages, but not prices"
-    return f"{told}."
+        explanation += f". Edge caches in {where(edges)} serve pages, but not prices"
+    return f"{explanation}."

@@ -11,47 +11,49 @@ from dataclasses import dataclass
 
 import psutil
 
-from chandlery.central_baseline.addresses import claim_port
-from chandlery.central_baseline.rungs import Rung
-from chandlery.common.ports import EVERYWHERE, LOOPBACK, free_ports
+from chandlery.central_baseline.addresses import choose_free_port
+from chandlery.central_baseline.rungs import Topology
+from chandlery.common.ports import LOOPBACK, WILDCARD_HOSTS, free_ports
 from chandlery.common.processes.placement import Placement
 
 
 @dataclass(frozen=True)
-class Addressing:
+class ListenAddresses:
     """`host` is the value of `--host`. `spread` is set for a shop on a cluster."""
 
     host: str = LOOPBACK
     spread: Placement | None = None
 
-    def private(self, component: str) -> str:
+    def private_address(self, component: str) -> str:
         """Return the address at which other components reach a component."""
         return self.spread.hosts[component] if self.spread else LOOPBACK
 
-    def public(self, component: str) -> str:
+    def public_address(self, component: str) -> str:
         """Return the address on which a component listens for the shop's clients."""
         return self.spread.hosts[component] if self.spread else self.host
 
-    def ports(self, component: str, count: int) -> list[int]:
+    def allocate_ports(self, component: str, count: int) -> list[int]:
         """Return ports for a component to listen on at its private address."""
         if self.spread:
-            return list(self.spread.ports(component)[:count])
+            return list(self.spread.reserved_ports(component)[:count])
         return free_ports(count)
 
-    def is_here(self, component: str) -> bool:
+    def is_local(self, component: str) -> bool:
         """Return whether a component runs on this machine."""
         return not self.spread or self.spread.hosts[component] == self.spread.here
 
-    def password(self, purpose: str) -> str:
+    def multi_host_password(self, purpose: str) -> str:
         """Return a password that only a shop on several hosts needs, or else ""."""
-        return self.spread.password(purpose) if self.spread else ""
+        return self.spread.derive_password(purpose) if self.spread else ""
 
     @property
     def database_clients(self) -> str:
         """The addresses that may log in to PostgreSQL, in pg_hba.conf syntax."""
         return "all" if self.spread else "127.0.0.0/8"
 
-    def entrances(self, rung: Rung, port: int | None) -> dict[str, tuple[str, int]]:
+    def public_listeners(
+        self, rung: Topology, port: int | None
+    ) -> dict[str, tuple[str, int]]:
         """Return the listening address and port of each component that clients use.
 
         On loopback, load balancers share a port and differ in their address. With
@@ -59,21 +61,26 @@ class Addressing:
         """
         names = rung.balancer_names or ("server" if rung.together else "app1",)
         if self.spread:
-            return {name: (self.public(name), self.ports(name, 1)[0]) for name in names}
+            return {
+                name: (self.public_address(name), self.allocate_ports(name, 1)[0])
+                for name in names
+            }
         if self.host != LOOPBACK:
             return {
-                name: (self.host, claim_port(port and port + number, self.host))
+                name: (self.host, choose_free_port(port and port + number, self.host))
                 for number, name in enumerate(names)
             }
-        port = claim_port(port)
+        port = choose_free_port(port)
         hosts = balancer_hosts(rung) or {names[0]: LOOPBACK}
-        return {name: (host, claim_port(port, host)) for name, host in hosts.items()}
+        return {
+            name: (host, choose_free_port(port, host)) for name, host in hosts.items()
+        }
 
 
-ON_LOOPBACK = Addressing()
+LOOPBACK_ADDRESSES = ListenAddresses()
 
 
-def balancer_hosts(rung: Rung) -> dict[str, str]:
+def balancer_hosts(rung: Topology) -> dict[str, str]:
     """Return the loopback address of each load balancer.
 
     All balancers use the same port, so that one DNS name can resolve to any of them.
@@ -81,11 +88,11 @@ def balancer_hosts(rung: Rung) -> dict[str, str]:
     return dict(zip(rung.balancer_names, (LOOPBACK, "127.0.2.1"), strict=False))
 
 
-def url_of(host: str, port: int) -> str:
+def listen_url(host: str, port: int) -> str:
     """Return the URL of a listening address. For 0.0.0.0, the URL has this machine's
     first IPv4 address that is not on loopback.
     """
-    if host in EVERYWHERE:
+    if host in WILDCARD_HOSTS:
         outer = (
             one.address
             for interface in psutil.net_if_addrs().values()

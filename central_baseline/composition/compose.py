@@ -10,88 +10,109 @@ from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 
-from chandlery.central_baseline.composition.addressing import Addressing, url_of
+from chandlery.central_baseline.composition.addressing import (
+    ListenAddresses,
+    listen_url,
+)
 from chandlery.central_baseline.composition.databases import (
-    DatabasePart,
-    elected_cluster,
+    DatabaseTier,
+    build_patroni_cluster,
+    build_single_database,
     existing_database,
     install_shop,
-    one_database,
 )
-from chandlery.central_baseline.composition.detection import detection_for
+from chandlery.central_baseline.composition.detection import detection_timeouts_for
 from chandlery.central_baseline.composition.service import HEALTH_PATH, ServiceTier
 from chandlery.central_baseline.composition.web_tier import (
     Autoscaler,
     BalancedTier,
-    EdgePart,
+    EdgeTier,
     ScalingRule,
     WebTier,
-    balanced_tier,
+    build_balanced_tier,
+    build_edge_tier,
+    build_regional_dns,
     edge_hosts,
-    edge_part,
-    regional_dns,
 )
-from chandlery.central_baseline.config import Layout, Secrets, Settings, service_words
+from chandlery.central_baseline.config import (
+    DeploymentSecrets,
+    DeploymentSettings,
+    DirectoryLayout,
+    service_words,
+)
 from chandlery.central_baseline.db.database import STATEMENT_FAILURES
 from chandlery.central_baseline.errors import StartError
-from chandlery.central_baseline.rungs import Rung, check_has_one_database, rung_named
+from chandlery.central_baseline.rungs import (
+    Topology,
+    check_has_one_database,
+    find_topology,
+)
 from chandlery.central_baseline.servers.binaries import (
     HAPROXY,
     NGINX,
     POSTGRES,
     VALKEY,
     data_folders,
-    find,
+    find_executable,
     version_of,
 )
 from chandlery.central_baseline.servers.caches import ValkeyServer
-from chandlery.central_baseline.supervisor import Endpoint, Fleet, Link, Plan, Scaler
+from chandlery.central_baseline.supervisor import (
+    ComponentRegistry,
+    DeploymentPlan,
+    Endpoint,
+    Scaler,
+    ServerLink,
+)
 from chandlery.common.processes.component import Component
-from chandlery.common.processes.placement import placement_here
-from chandlery.common.showing import shown_error
+from chandlery.common.processes.placement import load_placement
+from chandlery.common.showing import format_redacted_error
 
-PeriodicTask = Callable[[Fleet], Awaitable[None]]
-Entrances = Mapping[str, tuple[str, int]]
+PeriodicTask = Callable[[ComponentRegistry], Awaitable[None]]
+PublicListeners = Mapping[str, tuple[str, int]]
 
 
-def compose(settings: Settings, layout: Layout) -> Plan:
-    """Build the `Plan` that lists the servers for `chandlery central up` to start. This
-    function does not start them.
+def build_plan(settings: DeploymentSettings, layout: DirectoryLayout) -> DeploymentPlan:
+    """Build the `DeploymentPlan` that lists the servers for `chandlery central up` to
+    start. This function does not start them.
     """
-    settings.check()
-    where = Addressing(settings.host, placement_here())
-    rung = rung_named(settings.rung).with_balancers(settings.balancers)
-    secrets = layout.secrets(where.spread)
-    entrances = where.entrances(rung, settings.port)
-    _, port = next(iter(entrances.values()))
-    rung = _sized(rung, settings, where)
-    software = _software(settings, rung)
-    detection = detection_for(rung, settings.detection_s)
-    if said := detection.said_of(rung):
-        software["failure detection"] = said
-    database = _database(settings, rung, layout, secrets, where)
-    web_cores = _core(0) if rung.pinned else None
-    cache = _cache(layout, where) if rung.cached else None
+    settings.validate()
+    addressing = ListenAddresses(settings.host, load_placement())
+    topology = find_topology(settings.rung).with_balancers(settings.balancers)
+    secrets = layout.secrets(addressing.spread)
+    entry_points = addressing.public_listeners(topology, settings.port)
+    _, port = next(iter(entry_points.values()))
+    topology = _size_for_cores(topology, settings, addressing)
+    software = _software_info(settings, topology)
+    detection = detection_timeouts_for(topology, settings.detection_s)
+    if summary := detection.describe(topology):
+        software["failure detection"] = summary
+    database = _build_database(settings, topology, layout, secrets, addressing)
+    web_cores = _single_core_affinity(0) if topology.pinned else None
+    cache = _build_cache_server(layout, addressing) if topology.cached else None
     cache_address = cache.client_address if cache is not None else None
-    parts = rung, layout, secrets, database, web_cores, cache_address, detection
+    parts = topology, layout, secrets, database, web_cores, cache_address, detection
     tier = WebTier(*parts)
     if settings.service is not None:
         tier = ServiceTier(
             *parts,
-            words=service_words(settings.service),
+            command_args=service_words(settings.service),
             folder=Path(settings.service_dir or "").absolute(),
             service_health=settings.service_health or HEALTH_PATH,
         )
-    tier.origins, tier.where = _origins(rung, entrances, port), where
-    shape = _shape(settings, rung, tier, entrances)
+    tier.origins, tier.where = _public_origins(topology, entry_points, port), addressing
+    shape = _build_server_graph(settings, topology, tier, entry_points)
     if cache is not None:
         shape.start_groups.append([[Component("cache", "cache", [cache])]])
-    endpoints = [Endpoint(url_of(*at), name) for name, at in entrances.items()]
+    endpoints = [Endpoint(listen_url(*at), name) for name, at in entry_points.items()]
     edges = _add_edges(shape, tier, port)
-    plan = Plan(
-        rung=rung.name,
+    plan = DeploymentPlan(
+        rung=topology.name,
         start_groups=[
-            [[part for part in stage if where.is_here(part.name)] for stage in group]
+            [
+                [part for part in stage if addressing.is_local(part.name)]
+                for stage in group
+            ]
             for group in shape.start_groups
         ],
         endpoints=endpoints + edges.endpoints,
@@ -103,15 +124,15 @@ def compose(settings: Settings, layout: Layout) -> Plan:
         admin=_admin(tier, edges),
     )
     # If the shop has several hosts, the benchmark waits until it serves.
-    if not where.spread:
+    if not addressing.spread:
         plan.is_serving = tier.is_serving
-    plan.before = partial(_install, plan, settings, secrets)
+    plan.before = partial(_install_on_existing_server, plan, settings, secrets)
     return plan
 
 
-def _admin(tier: WebTier, edges: EdgePart) -> dict[str, object]:
+def _admin(tier: WebTier, edges: EdgeTier) -> dict[str, object]:
     """Return the content of admin.json."""
-    database, where = tier.database, tier.where
+    database, addressing = tier.database, tier.where
     return {
         "token": tier.secrets.admin_token,
         "urls": tier.admin_urls,
@@ -119,99 +140,122 @@ def _admin(tier: WebTier, edges: EdgePart) -> dict[str, object]:
         **({"service": True} if tier.rung.runs_service else {}),
         **({"agents": database.agents} if database.agents else {}),
         **({"dns": edges.addresses} if edges.addresses else {}),
-        **({"access_key": where.password("access")} if where.spread else {}),
+        **(
+            {"access_key": addressing.multi_host_password("access")}
+            if addressing.spread
+            else {}
+        ),
     }
 
 
-def _add_edges(shape: "_Shape", tier: WebTier, port: int) -> EdgePart:
+def _add_edges(shape: "_ServerGraph", tier: WebTier, port: int) -> EdgeTier:
     """Add the topology's edge caches and name servers, if any, to the start order."""
-    rung, edges = tier.rung, EdgePart()
-    if rung.regions:
-        edges = edge_part(tier.layout, rung.regions, port, tier.detection)
+    topology, edges = tier.rung, EdgeTier()
+    if topology.regions:
+        edges = build_edge_tier(tier.layout, topology.regions, port, tier.detection)
         shape.start_groups.append([edges.edges, edges.name_servers])
-    elif rung.web_regions:
-        edges = regional_dns(tier.layout, rung, port, tier.detection)
+    elif topology.web_regions:
+        edges = build_regional_dns(tier.layout, topology, port, tier.detection)
         shape.start_groups.append([edges.name_servers])
     return edges
 
 
-def _sized(rung: Rung, settings: Settings, where: Addressing) -> Rung:
+def _size_for_cores(
+    topology: Topology, settings: DeploymentSettings, addressing: ListenAddresses
+) -> Topology:
     """Return the topology with as many web workers as its servers have cores."""
-    most = settings.autoscale or settings.servers or rung.servers
-    largest = replace(rung, servers=most)
+    max_servers = settings.autoscale or settings.servers or topology.servers
+    largest = replace(topology, servers=max_servers)
     if settings.cores is not None:
-        largest = largest.with_allowance(settings.cores)
-        web = largest.web.within(settings.cores)
+        largest = largest.with_cpu_quota(settings.cores)
+        web = largest.web.scaled_to_cores(settings.cores)
         largest = replace(largest, web=web, proxy_threads=web.workers)
-    elif not where.spread:
+    elif not addressing.spread:
         largest = largest.with_cores(len(os.sched_getaffinity(0)))
-    elif rung.balanced:
+    elif topology.balanced:
         # Every host must compute the same size, because it sets `max_connections`.
-        hosts = [where.private(f"app{n + 1}") for n in range(most)]
-        shares = (where.spread.cores[host] / hosts.count(host) for host in hosts)
-        largest = largest.with_allowance(min(shares))
+        hosts = [addressing.private_address(f"app{n + 1}") for n in range(max_servers)]
+        shares = (addressing.spread.cores[host] / hosts.count(host) for host in hosts)
+        largest = largest.with_cpu_quota(min(shares))
     else:
-        host = where.private("server" if rung.together else "app1")
-        largest = largest.with_cores(where.spread.cores[host])
+        host = addressing.private_address("server" if topology.together else "app1")
+        largest = largest.with_cores(addressing.spread.cores[host])
     if settings.service is not None:
-        largest = largest.for_service(most)
-    return replace(largest, servers=rung.servers)
+        largest = largest.for_service(max_servers)
+    return replace(largest, servers=topology.servers)
 
 
-def _database(
-    settings: Settings, rung: Rung, layout: Layout, secrets: Secrets, where: Addressing
-) -> DatabasePart:
+def _build_database(
+    settings: DeploymentSettings,
+    topology: Topology,
+    layout: DirectoryLayout,
+    secrets: DeploymentSecrets,
+    addressing: ListenAddresses,
+) -> DatabaseTier:
     if settings.database_dsn is not None:
-        check_has_one_database(rung)
+        check_has_one_database(topology)
         return existing_database(settings.database_dsn, secrets, settings.names)
-    if rung.replicas:
-        detection = detection_for(rung, settings.detection_s)
-        return elected_cluster(rung, layout, secrets, settings, detection, where)
-    return one_database(rung, layout, secrets, _core(1) if rung.pinned else None, where)
+    if topology.replicas:
+        detection = detection_timeouts_for(topology, settings.detection_s)
+        return build_patroni_cluster(
+            topology, layout, secrets, settings, detection, addressing
+        )
+    return build_single_database(
+        topology,
+        layout,
+        secrets,
+        _single_core_affinity(1) if topology.pinned else None,
+        addressing,
+    )
 
 
-def _origins(rung: Rung, entrances: Entrances, port: int) -> tuple[str, ...]:
+def _public_origins(
+    topology: Topology, entry_points: PublicListeners, port: int
+) -> tuple[str, ...]:
     """Return the shop's public base URLs, between which the browser can fail over.
 
     The result is empty if the shop has only one public URL.
     """
-    edges = ((host, port) for host in edge_hosts(rung.regions).values())
-    urls = tuple(url_of(*at) for at in (*entrances.values(), *edges))
+    edges = ((host, port) for host in edge_hosts(topology.regions).values())
+    urls = tuple(listen_url(*at) for at in (*entry_points.values(), *edges))
     return urls if len(urls) > 1 else ()
 
 
 @dataclass
-class _Shape:
+class _ServerGraph:
     """The servers of a shop deployment, their start order, and the network connections
     between them.
     """
 
     start_groups: list[list[list[Component]]]
-    links: list[Link]
+    links: list[ServerLink]
     scalers: dict[str, Scaler]
     background: list[PeriodicTask] = field(default_factory=list)
 
 
-def _shape(
-    settings: Settings, rung: Rung, tier: WebTier, entrances: Entrances
-) -> _Shape:
+def _build_server_graph(
+    settings: DeploymentSettings,
+    topology: Topology,
+    tier: WebTier,
+    entry_points: PublicListeners,
+) -> _ServerGraph:
     database = tier.database
-    _, port = next(iter(entrances.values()))
-    if rung.together:
-        servers = [*database.servers, *tier.servers("server", port)]
-        return _Shape([[[tier.assemble("server", "server", servers)]]], [], {})
-    if not rung.balanced:
-        app = tier.component("app1", port)
+    _, port = next(iter(entry_points.values()))
+    if topology.together:
+        servers = [*database.servers, *tier.build_processes("server", port)]
+        return _ServerGraph([[[tier.assemble("server", "server", servers)]]], [], {})
+    if not topology.balanced:
+        app = tier.build_component("app1", port)
         links = _database_links([app], database)
-        return _Shape([[database.components], [[app]]], links, {})
-    count = settings.servers if settings.servers is not None else rung.servers
-    balanced = balanced_tier(tier, count, port, entrances)
+        return _ServerGraph([[database.components], [[app]]], links, {})
+    count = settings.servers if settings.servers is not None else topology.servers
+    balanced = build_balanced_tier(tier, count, port, entry_points)
     links = [
-        Link(balancer.name, name, at)
+        ServerLink(balancer.name, name, at)
         for balancer in balanced.balancers
         for name, at in balanced.members.items()
     ]
-    return _Shape(
+    return _ServerGraph(
         [
             [database.components],
             [*tier.start_stages(balanced.apps), balanced.balancers],
@@ -222,33 +266,45 @@ def _shape(
     )
 
 
-def _cache(layout: Layout, where: Addressing) -> ValkeyServer:
+def _build_cache_server(
+    layout: DirectoryLayout, addressing: ListenAddresses
+) -> ValkeyServer:
     listen = None
-    if where.spread:
-        listen = where.private("cache"), where.ports("cache", 1)[0]
-    password = where.password("cache")
+    if addressing.spread:
+        listen = (
+            addressing.private_address("cache"),
+            addressing.allocate_ports("cache", 1)[0],
+        )
+    password = addressing.multi_host_password("cache")
     return ValkeyServer(layout.run / "cache", layout.log("cache"), listen, password)
 
 
 def _background_tasks(
-    settings: Settings, count: int, balanced: BalancedTier, layout: Layout
+    settings: DeploymentSettings,
+    count: int,
+    balanced: BalancedTier,
+    layout: DirectoryLayout,
 ) -> list[PeriodicTask]:
     if settings.autoscale is None:
         return []
     rule = ScalingRule(count, settings.autoscale)
-    bill = layout.log("server-hours")
-    return [Autoscaler(rule, balanced.runtime, balanced.scaler, bill).look]
-
-
-def _database_links(apps: list[Component], database: DatabasePart) -> list[Link]:
+    billing_log = layout.log("server-hours")
     return [
-        Link(app.name, name, at)
+        Autoscaler(rule, balanced.runtime, balanced.scaler, billing_log).adjust_to_load
+    ]
+
+
+def _database_links(apps: list[Component], database: DatabaseTier) -> list[ServerLink]:
+    return [
+        ServerLink(app.name, name, at)
         for app in apps
         for name, at in database.addresses.items()
     ]
 
 
-async def _install(plan: Plan, settings: Settings, secrets: Secrets) -> None:
+async def _install_on_existing_server(
+    plan: DeploymentPlan, settings: DeploymentSettings, secrets: DeploymentSecrets
+) -> None:
     """Install the shop on the user's existing PostgreSQL server, if there is one.
 
     The server's version and durability settings are recorded in `plan`.
@@ -258,7 +314,7 @@ async def _install(plan: Plan, settings: Settings, secrets: Secrets) -> None:
     try:
         installed = await install_shop(settings.database_dsn, secrets, settings.names)
     except STATEMENT_FAILURES as error:
-        reason = shown_error(error)
+        reason = format_redacted_error(error)
         raise StartError(f"the existing database cannot be used: {reason}") from None
     server = installed.server
     values = (f"{name} = {value}" for name, value in server.settings.items() if value)
@@ -271,26 +327,28 @@ async def _install(plan: Plan, settings: Settings, secrets: Secrets) -> None:
     plan.admin = {**plan.admin, "pooled": server.is_pooled}
 
 
-def _software(settings: Settings, rung: Rung) -> dict[str, str]:
+def _software_info(settings: DeploymentSettings, topology: Topology) -> dict[str, str]:
     all_cores = len(os.sched_getaffinity(0))
-    found = {"cores": f"all {all_cores}"}
+    software = {"cores": f"all {all_cores}"}
     if settings.cores is not None:
-        found["cores"] = f"sized for {settings.cores:g} per server"
-    elif rung.pinned:
-        found["cores"] = "1 each for web and database"
+        software["cores"] = f"sized for {settings.cores:g} per server"
+    elif topology.pinned:
+        software["cores"] = "1 each for web and database"
     if settings.database_dsn is None:
-        found["postgresql"] = version_of(find(POSTGRES, data_folders(settings.folder)))
-    if rung.replicas:
-        found["patroni"] = version("patroni")
-    if rung.cached:
-        found["valkey"] = version_of(find(VALKEY))
-    if rung.regions:
-        found["nginx"] = version_of(find(NGINX))
-    if rung.balanced:
-        found["haproxy"] = version_of(find(HAPROXY))
-    return found
+        software["postgresql"] = version_of(
+            find_executable(POSTGRES, data_folders(settings.folder))
+        )
+    if topology.replicas:
+        software["patroni"] = version("patroni")
+    if topology.cached:
+        software["valkey"] = version_of(find_executable(VALKEY))
+    if topology.regions:
+        software["nginx"] = version_of(find_executable(NGINX))
+    if topology.balanced:
+        software["haproxy"] = version_of(find_executable(HAPROXY))
+    return software
 
 
-def _core(number: int) -> frozenset[int]:
+def _single_core_affinity(number: int) -> frozenset[int]:
     cores = sorted(os.sched_getaffinity(0))
     return frozenset({cores[number % len(cores)]})

@@ -1,7 +1,7 @@
 """Builds the database layer of a shop deployment.
 
 The database is a single PostgreSQL server, a Patroni cluster, or an existing server
-that the user provides. In each case a `DatabasePart` tells the app servers where to
+that the user provides. In each case a `DatabaseTier` tells the app servers where to
 write, where to read, and which proxy process to run. On an existing server, only the
 shop's database and roles are installed (see db/installation.py). An existing server is
 not started, stopped or measured.
@@ -17,23 +17,36 @@ from functools import partial
 import asyncpg
 
 from chandlery.central_baseline.addresses import check_dsn
-from chandlery.central_baseline.composition.addressing import ON_LOOPBACK, Addressing
-from chandlery.central_baseline.composition.detection import Detection
-from chandlery.central_baseline.config import Layout, Passwords, Secrets, Settings
-from chandlery.central_baseline.db.database import connected
+from chandlery.central_baseline.composition.addressing import (
+    LOOPBACK_ADDRESSES,
+    ListenAddresses,
+)
+from chandlery.central_baseline.composition.detection import DetectionTimeouts
+from chandlery.central_baseline.config import (
+    DatabasePasswords,
+    DeploymentSecrets,
+    DeploymentSettings,
+    DirectoryLayout,
+)
+from chandlery.central_baseline.db.database import admin_connection
 from chandlery.central_baseline.db.installation import (
-    DURABLE,
-    Installation,
+    DURABILITY_SETTINGS,
+    InstallResult,
     inspect_server,
     install,
 )
-from chandlery.central_baseline.dsn import DEFAULT_NAMES, Dsn, InvalidDsn, ShopNames
+from chandlery.central_baseline.dsn import (
+    DEFAULT_DATABASE_NAMES,
+    DatabaseNames,
+    Dsn,
+    InvalidDsn,
+)
 from chandlery.central_baseline.errors import StartError, UsageError
-from chandlery.central_baseline.rungs import Rung
+from chandlery.central_baseline.rungs import Topology
 from chandlery.central_baseline.servers.haproxy import DatabaseProxy
 from chandlery.central_baseline.servers.patroni import (
-    Cluster,
-    NodePlace,
+    ClusterConfig,
+    NodeLocation,
     PatroniServer,
     find_primary,
     update_settings,
@@ -42,31 +55,31 @@ from chandlery.central_baseline.servers.postgres import (
     DATABASE,
     SERVICE,
     SUPERUSER,
-    PostgresPlace,
+    PostgresLocation,
     PostgresServer,
     set_up_database,
 )
 from chandlery.common.ports import LOOPBACK, free_ports
 from chandlery.common.processes.component import Component, ServerProcess
-from chandlery.common.showing import shown_error
+from chandlery.common.showing import format_redacted_error
 
-ONE_COPY = (
+SINGLE_COPY_DURABILITY = (
     "acknowledged means committed by one PostgreSQL with fsync and "
     "synchronous_commit on: it survives a crash of every process, but not the loss "
     "of the disk"
 )
-TWO_COPIES = (
+REPLICATED_DURABILITY = (
     "acknowledged means flushed to disk by the primary and by at least one of {n} "
     "standbys (PostgreSQL synchronous quorum under Patroni, strict): it survives a "
     "crash of every process and the loss of any one node"
 )
 SETUP_TIMEOUT_S = 60.0
 SETUP_POLL_S = 0.2
-ETCD_SETTING = "CHANDLERY_ETCD_HOSTS"
+ETCD_HOSTS_ENV_VAR = "CHANDLERY_ETCD_HOSTS"
 
 
 @dataclass(frozen=True, repr=False)
-class Access:
+class DatabaseAccess:
     """Describes how one app server connects to the database.
 
     It holds the database URL and any sidecar processes, such as a database proxy.
@@ -77,7 +90,7 @@ class Access:
 
 
 @dataclass(repr=False)
-class DatabasePart:
+class DatabaseTier:
     """The processes, addresses and connection URLs of a deployment's database."""
 
     # Processes of a single-server database, in start order. The list is empty for a
@@ -91,72 +104,72 @@ class DatabasePart:
     durability: str
     # A function that takes an app server's name and returns the database connection
     # details for that app server.
-    access: Callable[[str], Access]
+    access: Callable[[str], DatabaseAccess]
     replica_dsns: tuple[str, ...] = ()
     # Maps each cluster node's name to the URL of its Patroni REST API.
     agents: dict[str, str] = field(default_factory=dict)
 
 
-def _database_name(rung: Rung) -> str:
+def _database_name(topology: Topology) -> str:
     """Return the name of the database, which is also the app servers' role."""
-    return SERVICE if rung.runs_service else DATABASE
+    return SERVICE if topology.runs_service else DATABASE
 
 
-def _auditor(rung: Rung, secrets: Secrets) -> tuple[str, str]:
+def _auditor(topology: Topology, secrets: DeploymentSecrets) -> tuple[str, str]:
     """Return the role and password that can read the application's tables."""
-    if rung.runs_service:
+    if topology.runs_service:
         return SERVICE, secrets.shop
     return "auditor", secrets.auditor
 
 
-def one_database(
-    rung: Rung,
-    layout: Layout,
-    secrets: Secrets,
+def build_single_database(
+    rung: Topology,
+    layout: DirectoryLayout,
+    secrets: DeploymentSecrets,
     cores: frozenset[int] | None,
-    where: Addressing = ON_LOOPBACK,
-) -> DatabasePart:
+    where: ListenAddresses = LOOPBACK_ADDRESSES,
+) -> DatabaseTier:
     """Build a database that consists of one PostgreSQL server."""
     # A component's first two ports are for its web server, if it has one.
     name = "server" if rung.together else "database"
-    place = PostgresPlace(
+    location = PostgresLocation(
         layout.folder / "database",
         layout.log("database"),
-        where.private(name),
-        where.ports(name, 3)[2],
+        where.private_address(name),
+        where.allocate_ports(name, 3)[2],
         clients=where.database_clients,
     )
     database, auditor = _database_name(rung), _auditor(rung, secrets)
-    server = PostgresServer(place, secrets, rung.database, cores, database)
-    access = Access(place.dsn(database, secrets.shop, database))
+    server = PostgresServer(location, secrets, rung.database, cores, database)
+    access = DatabaseAccess(location.dsn(database, secrets.shop, database))
     component = Component("database", "database", [server])
-    return DatabasePart(
+    return DatabaseTier(
         servers=[server],
         components=[component],
-        addresses={"database": f"{place.host}:{place.port}"},
-        audit_dsn=place.dsn(*auditor, database),
-        durability=ONE_COPY,
+        addresses={"database": f"{location.host}:{location.port}"},
+        audit_dsn=location.dsn(*auditor, database),
+        durability=SINGLE_COPY_DURABILITY,
         access=lambda app: access,
     )
 
 
-def elected_cluster(
-    rung: Rung,
-    layout: Layout,
-    secrets: Secrets,
-    settings: Settings,
-    detection: Detection,
-    where: Addressing = ON_LOOPBACK,
-) -> DatabasePart:
+def build_patroni_cluster(
+    rung: Topology,
+    layout: DirectoryLayout,
+    secrets: DeploymentSecrets,
+    settings: DeploymentSettings,
+    detection: DetectionTimeouts,
+    where: ListenAddresses = LOOPBACK_ADDRESSES,
+) -> DatabaseTier:
     """Build a Patroni cluster with standbys, and a proxy for each app server."""
     replicas = settings.replicas if settings.replicas is not None else rung.replicas
-    nodes = _places(layout, replicas + 1, where)
-    cluster = Cluster(
+    nodes = _node_locations(layout, replicas + 1, where)
+    cluster = ClusterConfig(
         nodes,
         secrets,
         rung.database,
         _etcd_hosts(settings.dcs),
-        raft_password=where.password("raft"),
+        raft_password=where.multi_host_password("raft"),
         clients=where.database_clients,
         lease_s=detection.lease_s,
         silence_s=detection.silence_s,
@@ -164,9 +177,9 @@ def elected_cluster(
     )
     # If the nodes have several hosts, only the first node's host runs the setup.
     database = _database_name(rung)
-    setup = ClusterSetup(cluster, not where.is_here(nodes[0].name), database)
+    setup = ClusterSetup(cluster, not where.is_local(nodes[0].name), database)
 
-    def access(app: str) -> Access:
+    def access(app: str) -> DatabaseAccess:
         port, health_port = free_ports(2)
         proxy = DatabaseProxy(
             layout.run / f"{app}-proxy",
@@ -177,22 +190,24 @@ def elected_cluster(
             rung.proxy_threads,
         )
         dsn = f"postgresql://{database}:{secrets.shop}@{LOOPBACK}:{port}/{database}"
-        return Access(dsn, [proxy])
+        return DatabaseAccess(dsn, [proxy])
 
-    return DatabasePart(
+    return DatabaseTier(
         servers=[],
         components=[
             Component(
-                node.name, "database", [PatroniServer(node, cluster, setup.ensure)]
+                node.name, "database", [PatroniServer(node, cluster, setup.run_once)]
             )
             for node in nodes
         ],
-        addresses={node.name: node.postgres for node in nodes},
-        audit_dsn=_dsn(nodes, *_auditor(rung, secrets), database)
+        addresses={node.name: node.postgres_address for node in nodes},
+        audit_dsn=_multi_host_dsn(nodes, *_auditor(rung, secrets), database)
         + "?target_session_attrs=read-write",
-        durability=TWO_COPIES.format(n=replicas),
+        durability=REPLICATED_DURABILITY.format(n=replicas),
         access=access,
-        replica_dsns=tuple(_dsn([node], "shop", secrets.shop) for node in nodes),
+        replica_dsns=tuple(
+            _multi_host_dsn([node], "shop", secrets.shop) for node in nodes
+        ),
         agents={node.name: f"http://{node.host}:{node.rest_port}" for node in nodes},
     )
 
@@ -206,20 +221,20 @@ class ClusterSetup:
     """
 
     def __init__(
-        self, cluster: Cluster, is_done: bool = False, database: str = DATABASE
+        self, cluster: ClusterConfig, is_done: bool = False, database: str = DATABASE
     ) -> None:
         self._database = database
         self._cluster = cluster
-        self._busy = asyncio.Lock()
-        self._done = is_done
+        self._lock = asyncio.Lock()
+        self._is_done = is_done
 
-    async def ensure(self) -> None:
+    async def run_once(self) -> None:
         """Run the setup once. Raises StartError if no primary is available in time."""
-        async with self._busy:
+        async with self._lock:
             deadline = time.monotonic() + SETUP_TIMEOUT_S
-            while not self._done:
+            while not self._is_done:
                 try:
-                    await self._on_primary()
+                    await self._set_up_on_primary()
                 except (OSError, TimeoutError, asyncpg.PostgresError) as error:
                     # Retry until the deadline, because the cluster may be in the middle
                     # of changing its primary.
@@ -229,27 +244,37 @@ class ClusterSetup:
                         ) from error
                     await asyncio.sleep(SETUP_POLL_S)
 
-    async def _on_primary(self) -> None:
+    async def _set_up_on_primary(self) -> None:
         node, secrets = await find_primary(self._cluster.nodes), self._cluster.secrets
         if node is None:
             raise ConnectionRefusedError("no node says that it is the primary")
-        superuser_dsn = partial(_dsn, [node], SUPERUSER, secrets.superuser)
+        superuser_dsn = partial(_multi_host_dsn, [node], SUPERUSER, secrets.superuser)
         await set_up_database(superuser_dsn, secrets, self._database)
         await update_settings(node, self._cluster)
-        self._done = True
+        self._is_done = True
 
 
-def _places(layout: Layout, count: int, where: Addressing) -> list[NodePlace]:
-    places = []
+def _node_locations(
+    layout: DirectoryLayout, count: int, addressing: ListenAddresses
+) -> list[NodeLocation]:
+    locations = []
     for number in range(1, count + 1):
         name = f"db{number}"
         # Reuse the same ports on every start, because Patroni saves the port numbers in
         # the cluster's persistent state.
-        ports = where.ports(name, 3) if where.spread else layout.kept_ports(name, 3)
+        ports = (
+            addressing.allocate_ports(name, 3)
+            if addressing.spread
+            else layout.persistent_ports(name, 3)
+        )
         postgres, rest, raft = ports
-        folder, log, host = layout.folder / name, layout.log(name), where.private(name)
-        places.append(NodePlace(name, folder, log, host, postgres, rest, raft))
-    return places
+        folder, log, host = (
+            layout.folder / name,
+            layout.log(name),
+            addressing.private_address(name),
+        )
+        locations.append(NodeLocation(name, folder, log, host, postgres, rest, raft))
+    return locations
 
 
 def _etcd_hosts(dcs: str) -> tuple[str, ...]:
@@ -257,23 +282,27 @@ def _etcd_hosts(dcs: str) -> tuple[str, ...]:
         return ()
     if dcs != "etcd3":
         raise UsageError(f"--dcs must be raft or etcd3, not '{dcs}'")
-    hosts = tuple(filter(None, os.environ.get(ETCD_SETTING, "").split(",")))
+    hosts = tuple(filter(None, os.environ.get(ETCD_HOSTS_ENV_VAR, "").split(",")))
     if not hosts:
-        raise UsageError(f"--dcs etcd3 needs {ETCD_SETTING}=host:port[,host:port...]")
+        raise UsageError(
+            f"--dcs etcd3 needs {ETCD_HOSTS_ENV_VAR}=host:port[,host:port...]"
+        )
     return hosts
 
 
-def _dsn(
-    nodes: Sequence[NodePlace], role: str, password: str, database: str = DATABASE
+def _multi_host_dsn(
+    nodes: Sequence[NodeLocation], role: str, password: str, database: str = DATABASE
 ) -> str:
-    places = ",".join(node.postgres for node in nodes)
-    return f"postgresql://{role}:{password}@{places}/{database}"
+    hosts = ",".join(node.postgres_address for node in nodes)
+    return f"postgresql://{role}:{password}@{hosts}/{database}"
 
 
 PRIMARY_TIMEOUT_S = 300.0
-POLL_S = 0.5
-EXISTING = "acknowledged means committed by the existing PostgreSQL at {place}"
-_NOT_READY = (
+PRIMARY_POLL_S = 0.5
+EXISTING_SERVER_DURABILITY = (
+    "acknowledged means committed by the existing PostgreSQL at {place}"
+)
+_NOT_READY_ERRORS = (
     OSError,
     TimeoutError,
     asyncpg.ConnectionDoesNotExistError,
@@ -285,28 +314,28 @@ _NOT_READY = (
 
 
 def existing_database(
-    dsn: str, secrets: Secrets, names: ShopNames = DEFAULT_NAMES
-) -> DatabasePart:
-    """Return a `DatabasePart` for an existing PostgreSQL server.
+    dsn: str, secrets: DeploymentSecrets, names: DatabaseNames = DEFAULT_DATABASE_NAMES
+) -> DatabaseTier:
+    """Return a `DatabaseTier` for an existing PostgreSQL server.
 
     `dsn` is a superuser's URL for that server. Raises UsageError if the URL is invalid.
     """
-    server = _server_of(dsn)
-    access = Access(names.login(server, names.web, secrets.shop).url)
-    return DatabasePart(
+    server = _parse_server_dsn(dsn)
+    access = DatabaseAccess(names.login_dsn(server, names.web_role, secrets.shop).url)
+    return DatabaseTier(
         servers=[],
         components=[],
         addresses={"database": server.address},
-        audit_dsn=names.login(server, names.auditor, secrets.auditor).url,
-        durability=EXISTING.format(place=server.address),
+        audit_dsn=names.login_dsn(server, names.auditor_role, secrets.auditor).url,
+        durability=EXISTING_SERVER_DURABILITY.format(place=server.address),
         access=lambda app: access,
     )
 
 
-def _server_of(dsn: str) -> Dsn:
+def _parse_server_dsn(dsn: str) -> Dsn:
     check_dsn(dsn)
     try:
-        return Dsn.parse(dsn).with_environment()
+        return Dsn.parse(dsn).with_env_defaults()
     except InvalidDsn as error:
         raise UsageError(f"the PG environment variables: {error}") from None
 
@@ -315,25 +344,27 @@ async def check_server(dsn: str) -> str:
     """Return the server's version. Raises RefusedError if the server is too old or a
     durability setting is off.
     """
-    async with connected(_server_of(dsn)) as connection:
-        return (await inspect_server(connection, DURABLE)).version
+    async with admin_connection(_parse_server_dsn(dsn)) as connection:
+        return (await inspect_server(connection, DURABILITY_SETTINGS)).version
 
 
 async def install_shop(
-    dsn: str, passwords: Passwords, names: ShopNames = DEFAULT_NAMES
-) -> Installation:
+    dsn: str,
+    passwords: DatabasePasswords,
+    names: DatabaseNames = DEFAULT_DATABASE_NAMES,
+) -> InstallResult:
     """Create the shop's database and roles on a PostgreSQL server. `dsn` is a
     superuser's URL for that server. See db/installation.py for details.
     """
-    by_role = {names.web: passwords.shop, names.auditor: passwords.auditor}
-    return await install(_server_of(dsn), names, by_role)
+    by_role = {names.web_role: passwords.shop, names.auditor_role: passwords.auditor}
+    return await install(_parse_server_dsn(dsn), names, by_role)
 
 
-async def make_ready(
+async def install_when_primary_ready(
     dsn: str,
-    passwords: Passwords,
+    passwords: DatabasePasswords,
     patience_s: float = PRIMARY_TIMEOUT_S,
-    names: ShopNames = DEFAULT_NAMES,
+    names: DatabaseNames = DEFAULT_DATABASE_NAMES,
 ) -> int:
     """Wait for a primary, install the shop, and return the number of migrations
     applied. Raises StartError if no server accepts writes in time.
@@ -342,8 +373,8 @@ async def make_ready(
     while True:
         try:
             return (await install_shop(dsn, passwords, names)).migrations
-        except _NOT_READY as error:
+        except _NOT_READY_ERRORS as error:
             if time.monotonic() > deadline:
-                reason = shown_error(error)
+                reason = format_redacted_error(error)
                 raise StartError(f"no database accepted writes: {reason}") from None
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(PRIMARY_POLL_S)

@@ -11,85 +11,88 @@ are rejected, because Patroni does not allow them.
 from dataclasses import dataclass
 
 from chandlery.central_baseline.errors import UsageError
-from chandlery.central_baseline.rungs import Rung
+from chandlery.central_baseline.rungs import Topology
 from chandlery.central_baseline.servers.haproxy import (
-    APP_CHECKS,
-    PRIMARY_CHECKS,
-    HealthChecks,
+    APP_HEALTH_CHECKS,
+    PRIMARY_HEALTH_CHECKS,
+    HealthCheckTiming,
 )
-from chandlery.central_baseline.servers.patroni import LEASE_S, SILENCE_S
+from chandlery.central_baseline.servers.patroni import LEADER_LEASE_S, SILENCE_TIMEOUT_S
 
-SHORTEST_S, LONGEST_S = 1.0, 600.0
+MIN_DETECTION_S, MAX_DETECTION_S = 1.0, 600.0
 # The failure detection timeout is divided into four equal parts. A server counts as
 # failed after two failed health checks. Each check takes two parts: one for the pause
 # before the check, and one for waiting for the response.
-PARTS = 4
+DETECTION_TIME_DIVISOR = 4
 
 
 @dataclass(frozen=True)
-class Detection:
+class DetectionTimeouts:
     """The failure detection timeouts of a shop deployment. The defaults apply when
     `--detection-s` is not given.
     """
 
-    lease_s: int = LEASE_S  # This is the duration of Patroni's leader lease.
+    lease_s: int = LEADER_LEASE_S  # This is the duration of Patroni's leader lease.
     # Seconds of silence before a replication connection between the primary and a
     # standby is considered dead.
-    silence_s: float = SILENCE_S
-    balancer: HealthChecks = APP_CHECKS
+    silence_s: float = SILENCE_TIMEOUT_S
+    balancer: HealthCheckTiming = APP_HEALTH_CHECKS
     # Health check timing of the proxy that routes connections to the primary database.
-    proxy: HealthChecks = PRIMARY_CHECKS
+    proxy: HealthCheckTiming = PRIMARY_HEALTH_CHECKS
     # Seconds between health checks. The DNS servers run these checks against each
     # region's edge cache or load balancer.
     look_every_s: float = 0.5
     look_patience_s: float = 1.0
 
-    def said_of(self, rung: Rung) -> str:
+    def describe(self, rung: Topology) -> str:
         """Describe the failure detection timeouts as text for a benchmark report.
 
         Return "" if the deployment topology has no failure detection.
         """
-        found = []
+        phrases = []
         if rung.replicas:
-            found.append(f"lease {self.lease_s} s, standbys {self.silence_s:g} s")
+            phrases.append(f"lease {self.lease_s} s, standbys {self.silence_s:g} s")
         if rung.balanced:
-            found.append(f"balancer {_twice(self.balancer.patience_ms / 1000)}")
+            phrases.append(
+                f"balancer {_format_two_timeouts(self.balancer.patience_ms / 1000)}"
+            )
         if rung.dns_regions:
-            found.append(f"name servers {_twice(self.look_patience_s)}")
-        return ", ".join(found)
+            phrases.append(f"name servers {_format_two_timeouts(self.look_patience_s)}")
+        return ", ".join(phrases)
 
 
-DEFAULT_DETECTION = Detection()
+DEFAULT_DETECTION_TIMEOUTS = DetectionTimeouts()
 
 
-def detection_for(rung: Rung, seconds: float | None) -> Detection:
+def detection_timeouts_for(rung: Topology, seconds: float | None) -> DetectionTimeouts:
     """Return timeouts that detect a failure within the given number of seconds.
 
     If `seconds` is None, return the default timeouts. Raises UsageError if the topology
     cannot detect failures within that time.
     """
     if seconds is None:
-        return DEFAULT_DETECTION
+        return DEFAULT_DETECTION_TIMEOUTS
     if not rung.balanced:
         raise UsageError(
             f"--detection-s: {rung.name} has no failure detection; only topologies "
             "with a load balancer do"
         )
-    if not SHORTEST_S <= seconds <= LONGEST_S:
+    if not MIN_DETECTION_S <= seconds <= MAX_DETECTION_S:
         raise UsageError(
-            f"--detection-s must be between {SHORTEST_S:g} and {LONGEST_S:g}"
+            f"--detection-s must be between {MIN_DETECTION_S:g} and {MAX_DETECTION_S:g}"
         )
-    if rung.replicas and seconds < LEASE_S:
+    if rung.replicas and seconds < LEADER_LEASE_S:
         raise UsageError(
-            f"--detection-s {seconds:g}: Patroni allows no lease below {LEASE_S} s; "
-            f"use --detection-s {LEASE_S} for both {rung.name} and the system that "
-            "you compare it with"
+            f"--detection-s {seconds:g}: Patroni allows no lease below "
+            f"{LEADER_LEASE_S} s; "
+            f"use --detection-s {LEADER_LEASE_S} for both {rung.name} and the system "
+            "that you compare it with"
         )
-    checks = HealthChecks.within(seconds, PARTS)
-    part_s = seconds / PARTS
-    return Detection(int(seconds), seconds, checks, checks, part_s, part_s)
+    checks = HealthCheckTiming.for_detection_time(seconds, DETECTION_TIME_DIVISOR)
+    part_s = seconds / DETECTION_TIME_DIVISOR
+    return DetectionTimeouts(int(seconds), seconds, checks, checks, part_s, part_s)
 
 
-def _twice(seconds: float) -> str:
+def _format_two_timeouts(seconds: float) -> str:
     """Format the duration of two consecutive health check timeouts, as in "2 x 1 s"."""
     return f"2 x {seconds:g} s"

@@ -31,10 +31,10 @@ from chandlery.central_baseline.composition.web_tier import WebTier
 from chandlery.central_baseline.db.database import STATEMENT_FAILURES
 from chandlery.central_baseline.errors import StartError
 from chandlery.central_baseline.servers.haproxy import DatabaseProxy
-from chandlery.common.ports import EVERYWHERE, LOOPBACK
+from chandlery.common.ports import LOOPBACK, WILDCARD_HOSTS
 from chandlery.common.processes.children import Command
-from chandlery.common.processes.component import Component, RunJob, ServerProcess
-from chandlery.common.showing import HIDDEN, shown_error
+from chandlery.common.processes.component import Component, JobRunner, ServerProcess
+from chandlery.common.showing import REDACTED, format_redacted_error
 
 START_TIMEOUT_S = 60.0
 """Seconds that a service has to respond to its first request."""
@@ -59,13 +59,17 @@ def expanded(words: Sequence[str], environment: Mapping[str, str]) -> list[str]:
     def value(match: re.Match[str]) -> str:
         return environment[match[1].upper()]
 
-    found = [PLACEHOLDER.sub(value, word) for word in words]
+    arguments = [PLACEHOLDER.sub(value, word) for word in words]
     # A word with spaces is a script for `sh -c`, which expands variables itself.
-    found = [word if " " in word else VARIABLE.sub(value, word) for word in found]
-    first = next((n for n, word in enumerate(found) if not ASSIGNMENT.match(word)), 0)
-    if found[first] in ("python", "python3"):
-        found[first] = sys.executable
-    return found
+    arguments = [
+        word if " " in word else VARIABLE.sub(value, word) for word in arguments
+    ]
+    first = next(
+        (n for n, word in enumerate(arguments) if not ASSIGNMENT.match(word)), 0
+    )
+    if arguments[first] in ("python", "python3"):
+        arguments[first] = sys.executable
+    return arguments
 
 
 def service_environment(host: str, port: int, dsn: str, workers: int) -> dict[str, str]:
@@ -93,7 +97,7 @@ def service_environment(host: str, port: int, dsn: str, workers: int) -> dict[st
 class ServiceProcess:
     """One copy of the user's service. `joined` is awaited after each start."""
 
-    words: Sequence[str]
+    command_args: Sequence[str]
     folder: Path
     environment: dict[str, str]
     log: Path
@@ -110,7 +114,7 @@ class ServiceProcess:
     def address(self) -> str:
         return f"{self.environment['HOST']}:{self.environment['PORT']}"
 
-    async def prepare(self, run: RunJob) -> None:
+    async def prepare(self, run: JobRunner) -> None:
         """Wait briefly for the proxy, which at first also forwards to the standbys."""
         with suppress(TimeoutError):
             async with asyncio.timeout(PROXY_TIMEOUT_S):
@@ -121,14 +125,14 @@ class ServiceProcess:
         # The user's PG variables, such as PGSERVICE, describe some other database.
         inherited = (name for name in os.environ if re.fullmatch(r"PG[A-Z]+", name))
         unset = [f"-u{name}" for name in inherited if name not in self.environment]
-        argv = ("env", *unset, *expanded(self.words, self.environment))
+        argv = ("env", *unset, *expanded(self.command_args, self.environment))
         return Command(
             argv, self.environment, self.folder, cores=self.cores, log=self.log
         )
 
     async def is_ready(self) -> bool:
         host = self.environment["HOST"]
-        host = LOOPBACK if host in EVERYWHERE else host
+        host = LOOPBACK if host in WILDCARD_HOSTS else host
         return await is_service_healthy(
             host, int(self.environment["PORT"]), self.health_path
         )
@@ -165,7 +169,7 @@ class ServiceComponent(Component):
                 async with startup_lock(dsn):
                     await super().start()
         except StartError as error:
-            text = str(error).replace(self._password, HIDDEN)
+            text = str(error).replace(self._password, REDACTED)
             if text.startswith(f"{self.name}: {ServiceProcess.name}"):
                 text += (
                     "\nA service must stay in the foreground, serve HTTP on "
@@ -188,7 +192,7 @@ async def startup_lock(dsn: str) -> AsyncIterator[None]:
             await asyncio.sleep(POLL_S)
         yield
     except STATEMENT_FAILURES as error:
-        reason = shown_error(error)
+        reason = format_redacted_error(error)
         raise StartError(f"the database failed during the start: {reason}") from None
     finally:
         connection.terminate()
@@ -202,7 +206,7 @@ async def _connect_when_created(dsn: str) -> asyncpg.Connection:
             return await asyncpg.connect(dsn, ssl=False, timeout=CONNECT_TIMEOUT_S)
         except (*STATEMENT_FAILURES, asyncpg.TargetServerAttributeNotMatched) as error:
             if clock() > deadline:
-                reason = shown_error(error)
+                reason = format_redacted_error(error)
                 raise StartError(f"the database is not ready: {reason}") from None
         await asyncio.sleep(POLL_S)
 
@@ -211,15 +215,19 @@ async def _connect_when_created(dsn: str) -> asyncpg.Connection:
 class ServiceTier(WebTier):
     """Creates app servers that run the command `words` in `folder`."""
 
-    words: Sequence[str] = field(default=(), repr=False)
+    command_args: Sequence[str] = field(default=(), repr=False)
     folder: Path = Path()
 
-    def servers(self, name: str, port: int) -> list[ServerProcess]:
+    def build_processes(self, name: str, port: int) -> list[ServerProcess]:
         """Return the database proxy, if there is one, and the service."""
-        access, where = self.database.access(name), self.where
-        host = where.private(name) if self.rung.balanced else where.public(name)
+        access, addressing = self.database.access(name), self.where
+        host = (
+            addressing.private_address(name)
+            if self.rung.balanced
+            else addressing.public_address(name)
+        )
         service = ServiceProcess(
-            self.words,
+            self.command_args,
             self.folder,
             service_environment(host, port, access.primary_dsn, self.rung.web.workers),
             self.layout.log(name),

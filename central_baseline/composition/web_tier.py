@@ -40,41 +40,50 @@ from urllib.parse import urlsplit
 
 from chandlery.central_baseline.addresses import http_status
 from chandlery.central_baseline.composition.addressing import (
-    ON_LOOPBACK,
-    Addressing,
+    LOOPBACK_ADDRESSES,
+    ListenAddresses,
     balancer_hosts,
-    url_of,
+    listen_url,
 )
-from chandlery.central_baseline.composition.databases import DatabasePart
+from chandlery.central_baseline.composition.databases import DatabaseTier
 from chandlery.central_baseline.composition.detection import (
-    DEFAULT_DETECTION,
-    Detection,
+    DEFAULT_DETECTION_TIMEOUTS,
+    DetectionTimeouts,
 )
-from chandlery.central_baseline.config import MAX_SERVERS, Layout, Secrets
-from chandlery.central_baseline.dns import Edge, ZoneSettings
+from chandlery.central_baseline.config import (
+    MAX_SERVERS,
+    DeploymentSecrets,
+    DirectoryLayout,
+)
+from chandlery.central_baseline.dns import EdgeAddress, ZoneSettings
 from chandlery.central_baseline.errors import StorageError, UsageError
-from chandlery.central_baseline.rungs import Rung
-from chandlery.central_baseline.servers.caches import EdgePlace, EdgeServer
+from chandlery.central_baseline.rungs import Topology
+from chandlery.central_baseline.servers.caches import EdgeLocation, EdgeServer
 from chandlery.central_baseline.servers.haproxy import (
-    BACKEND,
+    BACKEND_NAME,
     BalancerDown,
-    BalancerPlace,
+    BalancerLocation,
     BalancerServer,
-    Runtime,
+    HaproxyRuntimeClient,
 )
-from chandlery.central_baseline.supervisor import Endpoint, Fleet, Link, Scaler
+from chandlery.central_baseline.supervisor import (
+    ComponentRegistry,
+    Endpoint,
+    Scaler,
+    ServerLink,
+)
 from chandlery.central_baseline.web.settings import WebSettings
 from chandlery.common.dns import resolve
-from chandlery.common.documents import Unreadable, write_json
-from chandlery.common.installed import PYTHON_MODULE
-from chandlery.common.keystore import delivery_key, public_bytes
+from chandlery.common.documents import UnreadableInputError, write_json
+from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.keystore import load_delivery_key, public_key_bytes
 from chandlery.common.ports import LOOPBACK, free_ports
 from chandlery.common.processes.children import Command
-from chandlery.common.processes.component import Component, RunJob, ServerProcess
-from chandlery.shop_contract.rules.catalogue import PAGE_FACTS
+from chandlery.common.processes.component import Component, JobRunner, ServerProcess
+from chandlery.shop_contract.rules.catalogue import DEFAULT_STOREFRONT_INFO
 
 
-def page_facts(
+def storefront_config(
     rung: str, durability: str, folder: Path, origins: Sequence[str] = ()
 ) -> dict[str, Any]:
     """Return the content of the storefront's config.json. `origins` lists the shop's
@@ -85,7 +94,7 @@ def page_facts(
         "rung": rung,
         "durability": durability,
         "delivery_key": public_delivery_key(folder),
-        **PAGE_FACTS,
+        **DEFAULT_STOREFRONT_INFO,
         **({"entrances": list(origins)} if origins else {}),
     }
 
@@ -96,14 +105,14 @@ def public_delivery_key(folder: Path) -> str:
     """
     path = folder / "delivery.pem"
     try:
-        key = delivery_key(path, private=False)
-    except Unreadable as error:
+        key = load_delivery_key(path, private=False)
+    except UnreadableInputError as error:
         raise StorageError(
             f"{error}: restore the shop's delivery key to this path"
         ) from None
     except OSError as error:
         raise StorageError(f"{path} cannot be written: {error.strerror}") from error
-    return "0x" + public_bytes(key.public_key()).hex()
+    return "0x" + public_key_bytes(key.public_key()).hex()
 
 
 class PythonServer:
@@ -117,20 +126,20 @@ class PythonServer:
         self, settings: WebSettings | ZoneSettings, file: Path, log: Path
     ) -> None:
         self.address = f"{settings.host}:{settings.port}"
-        self._document = asdict(settings)
-        self._file = file
-        self._log = log
+        self._settings_json = asdict(settings)
+        self._settings_file = file
+        self._log_file = log
 
-    async def prepare(self, run: RunJob) -> None:
+    async def prepare(self, run: JobRunner) -> None:
         """Write the server's settings to a file that only its owner can read, because
         the settings may contain passwords.
         """
-        await asyncio.to_thread(write_json, self._file, self._document)
+        await asyncio.to_thread(write_json, self._settings_file, self._settings_json)
 
     def command(self) -> Command:
         module = f"chandlery.central_baseline.{self.module}"
-        argv = (*PYTHON_MODULE, module, str(self._file))
-        return Command(argv, cores=self.cores, log=self._log)
+        argv = (*RUN_MODULE_COMMAND, module, str(self._settings_file))
+        return Command(argv, cores=self.cores, log=self._log_file)
 
     async def after_ready(self) -> None:
         """Hook that runs once the server is ready. Subclasses may override it."""
@@ -160,7 +169,7 @@ class WebServer(PythonServer):
         self.name = name
         self.settings = settings
         self.cores = cores
-        self._joined = joined
+        self._on_ready = joined
 
     async def is_ready(self) -> bool:
         """Return True if a request to /health succeeds.
@@ -176,8 +185,8 @@ class WebServer(PythonServer):
         return status == 200
 
     async def after_ready(self) -> None:
-        if self._joined is not None:
-            await self._joined()
+        if self._on_ready is not None:
+            await self._on_ready()
 
 
 class NameServer(PythonServer):
@@ -194,11 +203,11 @@ class NameServer(PythonServer):
         edge caches that it points to.
         """
         settings = self._settings
-        found = await resolve(settings.name, [(settings.host, settings.port)])
-        return found is not None
+        addresses = await resolve(settings.name, [(settings.host, settings.port)])
+        return addresses is not None
 
 
-Join = Callable[[str], Awaitable[None]]
+JoinBalancerCallback = Callable[[str], Awaitable[None]]
 
 # Seconds for which a stopping app server keeps serving requests. The load balancer
 # checks its health every half second, and needs two failed checks to stop routing to
@@ -210,24 +219,24 @@ DRAIN_S = 1.5
 class WebTier:
     """Creates the app servers of one topology."""
 
-    rung: Rung
-    layout: Layout
-    secrets: Secrets
-    database: DatabasePart
+    rung: Topology
+    layout: DirectoryLayout
+    secrets: DeploymentSecrets
+    database: DatabaseTier
     cores: frozenset[int] | None = None
     cache_address: str | None = None
-    detection: Detection = DEFAULT_DETECTION
+    detection: DetectionTimeouts = DEFAULT_DETECTION_TIMEOUTS
     admin_urls: list[str] = field(default_factory=list)
     # Optional callback, awaited after an app server starts. It waits until the load
     # balancer routes to that server.
-    join: Join | None = None
+    join: JoinBalancerCallback | None = None
     # The shop's public base URLs. Empty if the shop has only one.
     origins: tuple[str, ...] = ()
-    where: Addressing = ON_LOOPBACK
+    where: ListenAddresses = LOOPBACK_ADDRESSES
     # The path of the health check, if the app servers run a user's service.
     service_health: str | None = None
 
-    def servers(self, name: str, port: int) -> list[ServerProcess]:
+    def build_processes(self, name: str, port: int) -> list[ServerProcess]:
         """Return the processes that make up one app server.
 
         These are the web worker processes, which all listen on `port`, and the database
@@ -236,13 +245,17 @@ class WebTier:
         access = self.database.access(name)
         size = self.rung.web
         durability, folder = self.database.durability, self.layout.folder
-        page = page_facts(self.rung.name, durability, folder, self.origins)
-        found: list[ServerProcess] = list(access.beside)
-        where = self.where
-        for worker, (admin_host, admin_port) in enumerate(self._admin(name), start=1):
+        page = storefront_config(self.rung.name, durability, folder, self.origins)
+        processes: list[ServerProcess] = list(access.beside)
+        addressing = self.where
+        for worker, (admin_host, admin_port) in enumerate(
+            self._admin_addresses(name), start=1
+        ):
             settings = WebSettings(
                 name=name,
-                host=where.private(name) if self.rung.balanced else where.public(name),
+                host=addressing.private_address(name)
+                if self.rung.balanced
+                else addressing.public_address(name),
                 port=port,
                 admin_host=admin_host,
                 admin_port=admin_port,
@@ -255,43 +268,47 @@ class WebTier:
                 replica_dsns=self.database.replica_dsns,
                 cache_address=self.cache_address,
                 page=page,
-                metrics_need_token=where.host != LOOPBACK,
-                access_key=where.password("access") or None,
+                metrics_need_token=addressing.host != LOOPBACK,
+                access_key=addressing.multi_host_password("access") or None,
             )
             log = self.layout.log(name)
             process = f"web{worker}"
             joined = partial(self.join, name) if self.join is not None else None
-            found.append(
+            processes.append(
                 WebServer(settings, self.layout.run, log, process, self.cores, joined)
             )
-        return found
+        return processes
 
-    def _admin(self, name: str) -> list[tuple[str, int]]:
+    def _admin_addresses(self, name: str) -> list[tuple[str, int]]:
         """Return the admin address of each worker of an app server, and add those that
         the shop's operator can reach to `admin_urls`.
         """
-        host, workers = self.where.public(name), self.rung.web.workers
+        host, workers = self.where.public_address(name), self.rung.web.workers
         if self.where.spread:
-            opened = [(host, self.where.ports(name, 2)[1])]
+            admin_addresses = [(host, self.where.allocate_ports(name, 2)[1])]
         else:
-            opened = [(host, port) for port in free_ports(workers, host)]
-        self.admin_urls += [url_of(*at) for at in opened]
-        return opened + [(LOOPBACK, port) for port in free_ports(workers - len(opened))]
+            admin_addresses = [(host, port) for port in free_ports(workers, host)]
+        self.admin_urls += [listen_url(*at) for at in admin_addresses]
+        return admin_addresses + [
+            (LOOPBACK, port) for port in free_ports(workers - len(admin_addresses))
+        ]
 
     async def is_serving(self) -> bool:
         """Return True if every app server can reach its database."""
         for url in self.admin_urls:
-            place = urlsplit(url)
-            status = await http_status(str(place.hostname), place.port or 0, "/ready")
+            url_parts = urlsplit(url)
+            status = await http_status(
+                str(url_parts.hostname), url_parts.port or 0, "/ready"
+            )
             if status != 200:
                 return False
         return True
 
-    def component(self, name: str, port: int) -> Component:
+    def build_component(self, name: str, port: int) -> Component:
         """Build one app server as a `Component`, a group of processes that start, stop
         and fail together.
         """
-        return self.assemble(name, "web", self.servers(name, port))
+        return self.assemble(name, "web", self.build_processes(name, port))
 
     def assemble(self, name: str, role: str, servers: list[ServerProcess]) -> Component:
         """Return a component that includes an app server's processes."""
@@ -302,109 +319,122 @@ class WebTier:
         return [apps]
 
 
-APP = re.compile(r"app(\d+)")
+APP_NAME_PATTERN = re.compile(r"app(\d+)")
 T = TypeVar("T")
 
-MakeServer = Callable[[str, int], Component]
+AppServerFactory = Callable[[str, int], Component]
 
 
-class Balancers:
+class BalancerGroupClient:
     """A client that sends each HAProxy runtime API call to every load balancer.
 
     Load balancers that are down are skipped. Skipping is safe, because a load balancer
     reads the current list of app servers when it restarts.
     """
 
-    def __init__(self, runtimes: Sequence[Runtime]) -> None:
-        self._runtimes = runtimes
+    def __init__(self, runtimes: Sequence[HaproxyRuntimeClient]) -> None:
+        self._clients = runtimes
 
     async def stats(self) -> list[dict[str, str]]:
         """Return the statistics rows of all balancers that respond."""
-        return [row for rows in await self._each(Runtime.stats) for row in rows]
+        return [
+            row
+            for rows in await self._call_each_balancer(HaproxyRuntimeClient.stats)
+            for row in rows
+        ]
 
     async def add_server(self, name: str, address: str) -> None:
-        await self._each(lambda runtime: runtime.add_server(name, address))
+        await self._call_each_balancer(
+            lambda runtime: runtime.add_server(name, address)
+        )
 
-    async def until_in_rotation(self, name: str) -> None:
-        await self._each(lambda runtime: runtime.until_in_rotation(name))
+    async def wait_until_in_rotation(self, name: str) -> None:
+        await self._call_each_balancer(
+            lambda runtime: runtime.wait_until_in_rotation(name)
+        )
 
     async def remove_server(self, name: str) -> None:
-        await self._each(lambda runtime: runtime.remove_server(name))
+        await self._call_each_balancer(lambda runtime: runtime.remove_server(name))
 
-    async def _each(self, call: Callable[[Runtime], Awaitable[T]]) -> list[T]:
+    async def _call_each_balancer(
+        self, call: Callable[[HaproxyRuntimeClient], Awaitable[T]]
+    ) -> list[T]:
         """Call every balancer and return the results of those that respond. Raises
         BalancerDown if none does.
         """
         results = await asyncio.gather(
-            *map(call, self._runtimes), return_exceptions=True
+            *map(call, self._clients), return_exceptions=True
         )
-        found = [each for each in results if not isinstance(each, BaseException)]
-        for each in results:
-            is_skipped = found and isinstance(each, BalancerDown)
-            if isinstance(each, BaseException) and not is_skipped:
-                raise each
-        return found
+        successes = [each for each in results if not isinstance(each, BaseException)]
+        for outcome in results:
+            is_skipped = successes and isinstance(outcome, BalancerDown)
+            if isinstance(outcome, BaseException) and not is_skipped:
+                raise outcome
+        return successes
 
 
 class WebScaler:
     """Adds and removes app servers, one at a time."""
 
     def __init__(
-        self, members: dict[str, str], balancer: Runtime | Balancers, make: MakeServer
+        self,
+        members: dict[str, str],
+        balancer: HaproxyRuntimeClient | BalancerGroupClient,
+        make: AppServerFactory,
     ) -> None:
         """Create the scaler.
 
         `members` maps app server names to addresses. The scaler updates this dict in
         place, so that a restarted load balancer gets the current list of app servers.
         """
-        self._members = members
+        self._app_addresses = members
         self._balancer = balancer
-        self._make = make
-        self._busy = asyncio.Lock()
+        self._make_server = make
+        self._lock = asyncio.Lock()
 
-    async def scale(self, fleet: Fleet, count: int) -> None:
+    async def scale(self, fleet: ComponentRegistry, count: int) -> None:
         """Add or remove app servers until `count` of them receive traffic."""
         if not 1 <= count <= MAX_SERVERS:
             raise UsageError(
                 f"there must be between 1 and {MAX_SERVERS} app servers, not {count}"
             )
-        async with self._busy:
-            while len(self._members) < count:
+        async with self._lock:
+            while len(self._app_addresses) < count:
                 await self._add(fleet)
-            while len(self._members) > count:
-                await self._remove(fleet)
+            while len(self._app_addresses) > count:
+                await self._remove_server(fleet)
 
-    async def _add(self, fleet: Fleet) -> None:
-        taken = {number_of(name) for name in self._members}
-        name = f"app{min(set(range(1, MAX_SERVERS + 2)) - taken)}"
+    async def _add(self, fleet: ComponentRegistry) -> None:
+        used_numbers = {app_server_number(name) for name in self._app_addresses}
+        name = f"app{min(set(range(1, MAX_SERVERS + 2)) - used_numbers)}"
         port = free_ports(1)[0]
-        component = self._make(name, port)
-        fleet.adopt(component)
+        component = self._make_server(name, port)
+        fleet.register(component)
         try:
             await component.start()
             await self._balancer.add_server(name, f"{LOOPBACK}:{port}")
-            await self._balancer.until_in_rotation(name)
+            await self._balancer.wait_until_in_rotation(name)
         except Exception:
             # The new app server failed to start or to join the load balancer. Stop it,
             # so that it does not keep running unused.
-            await fleet.discard(name)
+            await fleet.stop_and_remove(name)
             raise
-        self._members[name] = f"{LOOPBACK}:{port}"
+        self._app_addresses[name] = f"{LOOPBACK}:{port}"
 
-    async def _remove(self, fleet: Fleet) -> None:
-        name = max(self._members, key=number_of)
+    async def _remove_server(self, fleet: ComponentRegistry) -> None:
+        name = max(self._app_addresses, key=app_server_number)
         await self._balancer.remove_server(name)
-        del self._members[name]
-        await fleet.discard(name)
+        del self._app_addresses[name]
+        await fleet.stop_and_remove(name)
 
 
-def number_of(name: str) -> int:
+def app_server_number(name: str) -> int:
     """Return the number in an app server's name, such as 3 for "app3"."""
-    match = APP.fullmatch(name)
+    match = APP_NAME_PATTERN.fullmatch(name)
     return int(match[1]) if match else 0
 
 
-ROLE = "web"
+WEB_ROLE = "web"
 
 
 @dataclass(frozen=True)
@@ -422,100 +452,102 @@ class ScalingRule:
     stabilization_s: float = 30.0
 
 
-class Decider:
+class ScalingAlgorithm:
     """The autoscaling algorithm as pure logic, with no clock and no I/O."""
 
     def __init__(self, rule: ScalingRule) -> None:
         self._rule = rule
-        self._loads: deque[tuple[float, float]] = deque()
-        self._wanted: deque[tuple[float, int]] = deque()
+        self._load_samples: deque[tuple[float, float]] = deque()
+        self._recommendations: deque[tuple[float, int]] = deque()
 
-    def decide(self, now_s: float, servers: int, load: float) -> int:
+    def desired_servers(self, now_s: float, servers: int, load: float) -> int:
         """Return the number of servers to run. `load` is the total number of active
         requests.
         """
         rule = self._rule
-        self._loads.append((now_s, load))
-        _drop_before(self._loads, now_s - rule.window_s)
-        average = sum(value for _, value in self._loads) / len(self._loads)
+        self._load_samples.append((now_s, load))
+        _drop_entries_before(self._load_samples, now_s - rule.window_s)
+        average = sum(value for _, value in self._load_samples) / len(
+            self._load_samples
+        )
         ratio = average / servers / rule.target
-        wanted = servers
+        desired_count = servers
         if abs(ratio - 1.0) > rule.tolerance:
-            wanted = math.ceil(servers * ratio)
-        wanted = min(max(wanted, rule.fewest), rule.most)
-        self._wanted.append((now_s, wanted))
-        _drop_before(self._wanted, now_s - rule.stabilization_s)
-        if wanted > servers:
-            return min(wanted, servers * 2)
-        return min(servers, max(count for _, count in self._wanted))
+            desired_count = math.ceil(servers * ratio)
+        desired_count = min(max(desired_count, rule.fewest), rule.most)
+        self._recommendations.append((now_s, desired_count))
+        _drop_entries_before(self._recommendations, now_s - rule.stabilization_s)
+        if desired_count > servers:
+            return min(desired_count, servers * 2)
+        return min(servers, max(count for _, count in self._recommendations))
 
 
-def _drop_before(
+def _drop_entries_before(
     entries: deque[tuple[float, float]] | deque[tuple[float, int]], start_s: float
 ) -> None:
     while entries and entries[0][0] < start_s:
         entries.popleft()
 
 
-def load_of(stats: Sequence[Mapping[str, str]]) -> tuple[int, int]:
+def load_from_stats(stats: Sequence[Mapping[str, str]]) -> tuple[int, int]:
     """Return the number of healthy app servers and the number of active or queued
     requests, given the output rows of HAProxy's `show stat` command.
     """
-    rows = [row for row in stats if row["pxname"] == BACKEND]
+    rows = [row for row in stats if row["pxname"] == BACKEND_NAME]
     servers = [row for row in rows if row["svname"] != "BACKEND"]
     up = {row["svname"] for row in servers if row["status"].startswith("UP")}
     queued = sum(int(row["qcur"] or 0) for row in rows if row["svname"] == "BACKEND")
-    under_way = sum(int(row["scur"] or 0) for row in servers)
-    return len(up), under_way + queued
+    in_flight = sum(int(row["scur"] or 0) for row in servers)
+    return len(up), in_flight + queued
 
 
 class Autoscaler:
     """Adjusts the number of app servers to the load.
 
-    The process supervisor runs the autoscaler periodically by calling its `look`
-    method. The constructor's parameter `bill` is the path of a log file for the scaling
-    decisions.
+    The process supervisor runs the autoscaler periodically by calling its
+    `adjust_to_load` method. The constructor's parameter `bill` is the path of a log
+    file for the scaling decisions.
     """
 
     def __init__(
         self,
         rule: ScalingRule,
-        balancer: Runtime | Balancers,
+        balancer: HaproxyRuntimeClient | BalancerGroupClient,
         scaler: Scaler,
         bill: Path,
     ) -> None:
-        self._decider = Decider(rule)
+        self._algorithm = ScalingAlgorithm(rule)
         self._balancer = balancer
         self._scaler = scaler
-        self._bill = bill
+        self._usage_log = bill
         self._server_seconds = 0.0
-        self._looked_at: float | None = None
+        self._last_check_at: float | None = None
 
-    async def look(self, fleet: Fleet) -> None:
+    async def adjust_to_load(self, fleet: ComponentRegistry) -> None:
         """Measure the current load, and add or remove app servers to match it.
 
         Raises StartError if no load balancer responds.
         """
         now_s = time.monotonic()
-        count = sum(c.role == ROLE for c in fleet.components.values())
-        if self._looked_at is not None:
-            self._server_seconds += count * (now_s - self._looked_at)
-        self._looked_at = now_s
-        _, load = load_of(await self._balancer.stats())
-        wanted = self._decider.decide(now_s, count, load)
-        if wanted != count:
-            self._note(count, wanted, load)
-            await self._scaler.scale(fleet, wanted)
+        count = sum(c.role == WEB_ROLE for c in fleet.components.values())
+        if self._last_check_at is not None:
+            self._server_seconds += count * (now_s - self._last_check_at)
+        self._last_check_at = now_s
+        _, load = load_from_stats(await self._balancer.stats())
+        desired_count = self._algorithm.desired_servers(now_s, count, load)
+        if desired_count != count:
+            self._log_scaling_decision(count, desired_count, load)
+            await self._scaler.scale(fleet, desired_count)
 
-    def _note(self, count: int, wanted: int, load: int) -> None:
+    def _log_scaling_decision(self, count: int, desired_count: int, load: int) -> None:
         line = {
             "at": time.time(),
             "servers": count,
-            "wanted": wanted,
+            "wanted": desired_count,
             "load": load,
             "server_seconds": round(self._server_seconds, 3),
         }
-        with self._bill.open("a") as file:
+        with self._usage_log.open("a") as file:
             file.write(json.dumps(line) + "\n")
 
 
@@ -527,7 +559,7 @@ class BalancedTier:
     balancers: list[Component]
     members: dict[str, str]
     scaler: WebScaler
-    runtime: Balancers
+    runtime: BalancerGroupClient
 
     @property
     def balancer(self) -> Component:
@@ -535,7 +567,7 @@ class BalancedTier:
         return self.balancers[0]
 
 
-def balanced_tier(
+def build_balanced_tier(
     tier: WebTier,
     count: int,
     public_port: int,
@@ -545,12 +577,12 @@ def balanced_tier(
     `public_port`, unless `entrances` gives the address and port of each.
     """
     members: dict[str, str] = {}
-    haproxies, where = {}, tier.where
-    entrances = entrances or where.entrances(tier.rung, public_port)
+    haproxies, addressing = {}, tier.where
+    entrances = entrances or addressing.public_listeners(tier.rung, public_port)
     for name, (host, port) in entrances.items():
         folder = tier.layout.run / name.replace("balancer", "lb")
         folder.mkdir(exist_ok=True)
-        place = BalancerPlace(
+        location = BalancerLocation(
             host,
             port,
             folder,
@@ -560,31 +592,33 @@ def balanced_tier(
             tier.rung.proxy_threads,
             tier.service_health,
         )
-        haproxies[name] = BalancerServer(place, members)
-    runtime = Balancers([haproxy.runtime for haproxy in haproxies.values()])
-    tier.join = runtime.until_in_rotation
+        haproxies[name] = BalancerServer(location, members)
+    runtime = BalancerGroupClient(
+        [haproxy.runtime_api for haproxy in haproxies.values()]
+    )
+    tier.join = runtime.wait_until_in_rotation
     apps = []
     for name in (f"app{number}" for number in range(1, count + 1)):
-        (port,) = where.ports(name, 1)
-        apps.append(tier.component(name, port))
-        members[name] = f"{where.private(name)}:{port}"
+        (port,) = addressing.allocate_ports(name, 1)
+        apps.append(tier.build_component(name, port))
+        members[name] = f"{addressing.private_address(name)}:{port}"
     return BalancedTier(
         apps,
         [Component(name, "balancer", [each]) for name, each in haproxies.items()],
         members,
-        WebScaler(members, runtime, tier.component),
+        WebScaler(members, runtime, tier.build_component),
         runtime,
     )
 
 
-NAME = "shop.test"
-NAME_SERVERS = 2
+SHOP_DOMAIN = "shop.test"
+NAME_SERVER_COUNT = 2
 # Each edge cache forwards requests to the origin server. This environment variable
 # overrides the origin's address, per edge cache. Its format is
 # "edge-eu=host:port,edge-us=host:port".
-UPSTREAMS_SETTING = "CHANDLERY_EDGE_UPSTREAMS"
+UPSTREAMS_ENV_VAR = "CHANDLERY_EDGE_UPSTREAMS"
 # Maps each region to all regions sorted by distance, starting with the region itself.
-DISTANCES = {
+REGIONS_BY_DISTANCE = {
     "eu": ("eu", "us", "ap"),
     "us": ("us", "eu", "ap"),
     "ap": ("ap", "us", "eu"),
@@ -592,7 +626,7 @@ DISTANCES = {
 
 
 @dataclass
-class EdgePart:
+class EdgeTier:
     """The edge caches and DNS servers of a deployment, with their public endpoints and
     their network links.
     """
@@ -600,7 +634,7 @@ class EdgePart:
     edges: list[Component] = field(default_factory=list)
     name_servers: list[Component] = field(default_factory=list)
     endpoints: list[Endpoint] = field(default_factory=list)
-    links: list[Link] = field(default_factory=list)
+    links: list[ServerLink] = field(default_factory=list)
     # The shop's domain name, the name server addresses and the client networks. These
     # values are written to the deployment's admin.json file.
     addresses: dict[str, object] = field(default_factory=dict)
@@ -611,102 +645,108 @@ def edge_hosts(regions: tuple[str, ...]) -> dict[str, str]:
     return {region: f"127.0.1.{n}" for n, region in enumerate(regions, start=1)}
 
 
-def edge_part(
-    layout: Layout,
+def build_edge_tier(
+    layout: DirectoryLayout,
     regions: tuple[str, ...],
     origin_port: int,
-    detection: Detection = DEFAULT_DETECTION,
-) -> EdgePart:
+    detection: DetectionTimeouts = DEFAULT_DETECTION_TIMEOUTS,
+) -> EdgeTier:
     """Build an edge cache for each region, and the DNS servers.
 
     The edge caches listen on the same port number as the origin server. DNS can direct
     a client to any of these servers, but cannot tell the client which port to use.
     """
-    part = EdgePart()
+    part = EdgeTier()
     edges = {}
-    told = os.environ.get(UPSTREAMS_SETTING, "")
-    ways = dict(way.split("=", 1) for way in told.split(",") if "=" in way)
+    setting = os.environ.get(UPSTREAMS_ENV_VAR, "")
+    upstreams = dict(way.split("=", 1) for way in setting.split(",") if "=" in way)
     for region, host in edge_hosts(regions).items():
         name = f"edge-{region}"
         folder = layout.run / name
-        place = EdgePlace(
+        location = EdgeLocation(
             region,
             host,
             origin_port,
-            ways.get(name, f"{LOOPBACK}:{origin_port}"),
+            upstreams.get(name, f"{LOOPBACK}:{origin_port}"),
             folder,
             layout.log(name),
         )
-        edges[name] = Edge(region, host, origin_port)
-        part.edges.append(Component(name, "edge", [EdgeServer(place)]))
+        edges[name] = EdgeAddress(region, host, origin_port)
+        part.edges.append(Component(name, "edge", [EdgeServer(location)]))
         part.endpoints.append(Endpoint(f"http://{host}:{origin_port}", name))
-        part.links.append(Link(name, "balancer", f"{LOOPBACK}:{origin_port}"))
+        part.links.append(ServerLink(name, "balancer", f"{LOOPBACK}:{origin_port}"))
     _add_name_servers(part, layout, edges, detection)
     return part
 
 
-def regional_dns(
-    layout: Layout, rung: Rung, port: int, detection: Detection = DEFAULT_DETECTION
-) -> EdgePart:
+def build_regional_dns(
+    layout: DirectoryLayout,
+    rung: Topology,
+    port: int,
+    detection: DetectionTimeouts = DEFAULT_DETECTION_TIMEOUTS,
+) -> EdgeTier:
     """Build DNS servers that resolve the shop's domain to the nearest healthy load
     balancer.
     """
     hosts = balancer_hosts(rung)
-    entrances = {
-        name: Edge(region, hosts[name], port)
+    entry_points = {
+        name: EdgeAddress(region, hosts[name], port)
         for name, region in zip(hosts, rung.web_regions, strict=True)
     }
-    part = EdgePart()
-    _add_name_servers(part, layout, entrances, detection)
+    part = EdgeTier()
+    _add_name_servers(part, layout, entry_points, detection)
     part.addresses["balancers"] = hosts
     return part
 
 
-def nearest_first(regions: Sequence[str]) -> dict[str, tuple[str, ...]]:
+def rank_regions_by_distance(regions: Sequence[str]) -> dict[str, tuple[str, ...]]:
     """For each of the given regions, list those regions from nearest to farthest."""
     return {
-        region: tuple(near for near in DISTANCES[region] if near in regions)
+        region: tuple(near for near in REGIONS_BY_DISTANCE[region] if near in regions)
         for region in regions
     }
 
 
 def _add_name_servers(
-    part: EdgePart, layout: Layout, edges: Mapping[str, Edge], detection: Detection
+    part: EdgeTier,
+    layout: DirectoryLayout,
+    edges: Mapping[str, EdgeAddress],
+    detection: DetectionTimeouts,
 ) -> None:
-    """Create the shop's DNS servers and add them to the given `EdgePart`.
+    """Create the shop's DNS servers and add them to the given `EdgeTier`.
 
     `edges` maps server names to the regional edge caches or load balancers. The DNS
     servers run health checks against these servers, and direct clients to them.
     """
     regions = [edge.region for edge in edges.values()]
     networks = {f"127.{n}.0.0/16": r for n, r in enumerate(regions, start=1)}
-    ports = free_ports(NAME_SERVERS)
+    ports = free_ports(NAME_SERVER_COUNT)
     for number, port in enumerate(ports, start=1):
         settings = ZoneSettings(
-            NAME,
+            SHOP_DOMAIN,
             LOOPBACK,
             port,
             tuple(edges.values()),
             networks,
-            nearest_first(regions),
+            rank_regions_by_distance(regions),
             regions[0],
             LOOPBACK,
             detection.look_every_s,
             detection.look_patience_s,
         )
         name = f"dns{number}"
-        server = NameServer(settings, _file(layout, name), layout.log(name))
+        server = NameServer(settings, _settings_path(layout, name), layout.log(name))
         part.name_servers.append(Component(name, "dns", [server]))
         part.links += [
-            Link(name, target, f"{edge.host}:{edge.port}")
+            ServerLink(name, target, f"{edge.host}:{edge.port}")
             for target, edge in edges.items()
         ]
     part.addresses = {
-        "name": NAME,
+        "name": SHOP_DOMAIN,
         "name_servers": [f"{LOOPBACK}:{port}" for port in ports],
         "networks": networks,
     }
 
 
-def _file(layout: Layout, name: str) -> Path:
+def _settings_path(layout: DirectoryLayout, name: str) -> Path:
     return layout.run / f"{name}.json"

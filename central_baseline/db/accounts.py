@@ -23,34 +23,39 @@ import asyncpg
 
 from chandlery.central_baseline.db.database import (
     Database,
-    Readable,
+    DatabaseReader,
     Row,
-    one_at_a_time,
-    retried_on_conflict,
+    lock_timeout_as_in_progress,
+    retry_on_conflict,
 )
 from chandlery.shop_contract.rules import Party, Reason, Rejected
-from chandlery.shop_contract.rules.orders import FINAL, Ownership, accept, offer
+from chandlery.shop_contract.rules.orders import (
+    FINAL_STATUSES,
+    Ownership,
+    apply_ownership_acceptance,
+    apply_ownership_offer,
+)
 
-SESSION_HOURS = 12
+SESSION_LIFETIME_HOURS = 12
 TOKEN_BYTES = 24
-TILL = "till"
+PROCEEDS_ACCOUNT_NAME = "till"
 # This query finds an account that has not been closed, by name. $1 is the name as
-# typed, and $2 is its case-folded form from `login_of`.
-NAMED = """
+# typed, and $2 is its case-folded form from `normalize_login`.
+ACCOUNT_ID_BY_NAME_SQL = """
 SELECT id FROM accounts WHERE (name = $1 OR login = $2) AND closed_at_s IS NULL
     AND name <> 'till' ORDER BY name = $1 DESC LIMIT 1
 """
 # This SQL fragment deletes a batch of expired sessions, skipping locked rows. It runs
 # with every login, so that the `sessions` table cannot grow without limit.
-SWEPT = """
+DELETE_EXPIRED_SESSIONS_SQL = """
 swept AS (
     DELETE FROM sessions WHERE token_hash IN (
         SELECT token_hash FROM sessions WHERE expires_at < now()
         ORDER BY expires_at LIMIT 10000 FOR UPDATE SKIP LOCKED)
 )
 """
-_REGISTER = f"""
-WITH {SWEPT}, made AS (
+_REGISTER_SQL = f"""
+WITH {DELETE_EXPIRED_SESSIONS_SQL}, made AS (
     INSERT INTO accounts (name, login, password_hash) VALUES ($1, $2, $3) RETURNING id
 ), opened AS (
     INSERT INTO sessions (token_hash, account_id, expires_at)
@@ -61,7 +66,7 @@ SELECT id FROM made
 # This statement creates or updates accounts in bulk. The `login` column holds the
 # case-folded account name. The column is left NULL if another account already has the
 # same case-folded name.
-_PROVISION = """
+_PROVISION_SQL = """
 INSERT INTO accounts (name, login, roles, delivery)
 SELECT name, CASE WHEN NOT EXISTS (SELECT FROM accounts a WHERE a.login = new.login)
     THEN login END, $3, $4
@@ -72,7 +77,7 @@ RETURNING id, name
 """
 
 
-class NameTaken(Exception):
+class NameTakenError(Exception):
     """Another account was registered under this name first."""
 
 
@@ -93,7 +98,7 @@ class Profile:
     version: int
 
 
-def login_of(name: str) -> str:
+def normalize_login(name: str) -> str:
     """Return the case-folded, NFKC-normalized form by which names are compared."""
     folded = unicodedata.normalize("NFKC", name).casefold()
     return unicodedata.normalize("NFKC", folded).strip()
@@ -108,26 +113,35 @@ async def register(
     database: Database, name: str, password_hash: str
 ) -> tuple[Account, str]:
     """Create a customer account and its first session atomically, and return the
-    account and the session token. Raises NameTaken.
+    account and the session token. Raises NameTakenError.
     """
     token = secrets.token_urlsafe(TOKEN_BYTES)
-    values = name, login_of(name), password_hash, token_digest(token), SESSION_HOURS
+    values = (
+        name,
+        normalize_login(name),
+        password_hash,
+        token_digest(token),
+        SESSION_LIFETIME_HOURS,
+    )
     try:
-        with one_at_a_time():
-            rows = await database.write(_REGISTER, *values)
+        with lock_timeout_as_in_progress():
+            rows = await database.write(_REGISTER_SQL, *values)
     except asyncpg.UniqueViolationError as error:
-        raise NameTaken(name) from error
+        raise NameTakenError(name) from error
     return Account(rows[0]["id"], name, frozenset()), token
 
 
-async def by_name(database: Readable, name: str) -> tuple[Account, str | None] | None:
+async def find_by_name(
+    database: DatabaseReader, name: str
+) -> tuple[Account, str | None] | None:
     """Return the account named `name` and its password hash, or None."""
     row = await database.read_row(
-        f"SELECT id, name, roles, password_hash FROM accounts WHERE id = ({NAMED})",
+        "SELECT id, name, roles, password_hash FROM accounts WHERE id = "
+        f"({ACCOUNT_ID_BY_NAME_SQL})",
         name,
-        login_of(name),
+        normalize_login(name),
     )
-    return (account_from(row), row["password_hash"]) if row else None
+    return (account_from_row(row), row["password_hash"]) if row else None
 
 
 async def change_role(
@@ -138,30 +152,32 @@ async def change_role(
         "WITH changed AS (UPDATE accounts SET roles = CASE WHEN $4 "
         "THEN array_append(array_remove(roles, $3), $3) "
         "ELSE array_remove(roles, $3) END "
-        f"WHERE id = ({NAMED}) RETURNING id, name, roles) "
+        f"WHERE id = ({ACCOUNT_ID_BY_NAME_SQL}) RETURNING id, name, roles) "
         "SELECT changed.* FROM changed, note_change(id)",
         name,
-        login_of(name),
+        normalize_login(name),
         role.value,
         enabled,
     )
-    return account_from(rows[0]) if rows else None
+    return account_from_row(rows[0]) if rows else None
 
 
 async def open_session(database: Database, account: Account) -> str:
-    """Create a session that is valid for `SESSION_HOURS`, and return its token."""
+    """Create a session that is valid for `SESSION_LIFETIME_HOURS`, and return its
+    token.
+    """
     token = secrets.token_urlsafe(TOKEN_BYTES)
     await database.write(
-        f"WITH {SWEPT} INSERT INTO sessions (token_hash, account_id, expires_at) "
-        "VALUES ($1, $2, now() + make_interval(hours => $3))",
+        f"WITH {DELETE_EXPIRED_SESSIONS_SQL} INSERT INTO sessions (token_hash, "
+        "account_id, expires_at) VALUES ($1, $2, now() + make_interval(hours => $3))",
         token_digest(token),
         account.id,
-        SESSION_HOURS,
+        SESSION_LIFETIME_HOURS,
     )
     return token
 
 
-async def session_account(database: Readable, token: str) -> Account | None:
+async def session_account(database: DatabaseReader, token: str) -> Account | None:
     """Return a session's account, or None if the token is unknown or expired."""
     row = await database.read_row(
         "SELECT a.id, a.name, a.roles FROM sessions s "
@@ -169,10 +185,10 @@ async def session_account(database: Readable, token: str) -> Account | None:
         "WHERE s.token_hash = $1 AND s.expires_at > now()",
         token_digest(token),
     )
-    return account_from(row) if row else None
+    return account_from_row(row) if row else None
 
 
-async def read_changes(database: Readable) -> tuple[int, list[int]]:
+async def read_auth_changes(database: DatabaseReader) -> tuple[int, list[int]]:
     """Return the total number of session and role changes so far, and the ids of the
     most recently changed accounts.
     """
@@ -192,7 +208,7 @@ async def close_session(database: Database, token: str) -> None:
     )
 
 
-async def read_profile(database: Readable, account_id: int) -> Profile:
+async def read_profile(database: DatabaseReader, account_id: int) -> Profile:
     """Return an account's profile. When reading from a standby to which the account has
     not been replicated yet, return an empty profile.
     """
@@ -219,7 +235,7 @@ async def change_delivery(
     return rows[0]["profile_version"] if rows else None
 
 
-async def read_owed(database: Readable, account: Account) -> int:
+async def read_amount_owed(database: DatabaseReader, account: Account) -> int:
     """Return the amount that the shop owes an account. For the shop's owner, the amount
     includes the shop's revenue.
     """
@@ -227,17 +243,17 @@ async def read_owed(database: Readable, account: Account) -> int:
         "SELECT sum(owed) AS owed FROM accounts WHERE id = $1 OR ($2 AND name = $3)",
         account.id,
         Party.OWNER in account.roles,
-        TILL,
+        PROCEEDS_ACCOUNT_NAME,
     )
     # The query returns NULL if it runs on a standby database that has not received this
     # account yet.
-    owed: int = rows[0]["owed"] or 0
-    return owed
+    amount_owed: int = rows[0]["owed"] or 0
+    return amount_owed
 
 
 async def withdraw(database: Database, account: Account) -> int:
     """Pay out the account's whole balance and return the amount, which may be 0."""
-    with one_at_a_time():
+    with lock_timeout_as_in_progress():
         rows = await database.write(
             "SELECT withdraw_owed($1, $2) AS amount",
             account.id,
@@ -247,7 +263,7 @@ async def withdraw(database: Database, account: Account) -> int:
     return amount
 
 
-async def provision(
+async def provision_accounts(
     database: Database,
     names: Sequence[str],
     roles: Sequence[str],
@@ -260,14 +276,14 @@ async def provision(
     set to the given values.
     """
     try:
-        return await _provision(database, names, roles, delivery)
+        return await _insert_accounts(database, names, roles, delivery)
     # A concurrent request created the same accounts, so retry.
     except asyncpg.UniqueViolationError:
-        return await _provision(database, names, roles, delivery)
+        return await _insert_accounts(database, names, roles, delivery)
 
 
-@retried_on_conflict
-async def _provision(
+@retry_on_conflict
+async def _insert_accounts(
     database: Database,
     names: Sequence[str],
     roles: Sequence[str],
@@ -275,29 +291,29 @@ async def _provision(
 ) -> list[tuple[int, str, str]]:
     tokens = [secrets.token_urlsafe(TOKEN_BYTES) for _ in names]
     async with database.transaction() as connection:
-        logins = [login_of(name) for name in names]
-        rows = await connection.fetch(_PROVISION, names, logins, roles, delivery)
+        logins = [normalize_login(name) for name in names]
+        rows = await connection.fetch(_PROVISION_SQL, names, logins, roles, delivery)
         ids = {row["name"]: row["id"] for row in rows}
         await connection.execute(
-            f"WITH {SWEPT} INSERT INTO sessions (token_hash, account_id, expires_at) "
-            "SELECT t, a, now() + make_interval(hours => $3) "
+            f"WITH {DELETE_EXPIRED_SESSIONS_SQL} INSERT INTO sessions (token_hash, "
+            "account_id, expires_at) SELECT t, a, now() + make_interval(hours => $3) "
             "FROM unnest($1::bytea[], $2::bigint[]) AS new (t, a)",
             [token_digest(token) for token in tokens],
             [ids[name] for name in names],
-            SESSION_HOURS,
+            SESSION_LIFETIME_HOURS,
         )
     return [(ids[name], name, token) for name, token in zip(names, tokens, strict=True)]
 
 
-def account_from(row: Row) -> Account:
+def account_from_row(row: Row) -> Account:
     """Convert a row of the `accounts` table to an Account."""
     return Account(row["id"], row["name"], frozenset(Party(r) for r in row["roles"]))
 
 
-CODE_HOURS = 24
+RESET_CODE_LIFETIME_HOURS = 24
 # Characters used in password reset codes. Look-alikes such as 0/o and 1/l are left out.
-CODE_ALPHABET = "abcdefghjkmnpqrstuvwxyz23456789"
-_CHANGE = """
+RESET_CODE_ALPHABET = "abcdefghjkmnpqrstuvwxyz23456789"
+_CHANGE_PASSWORD_SQL = """
 WITH changed AS (
     UPDATE accounts SET password_hash = $2, code_hash = NULL, code_expires_at = NULL
     WHERE id = $1 AND closed_at_s IS NULL RETURNING id
@@ -307,7 +323,7 @@ WITH changed AS (
 INSERT INTO sessions (token_hash, account_id, expires_at)
 SELECT $3, id, now() + make_interval(hours => $4) FROM changed, note_change(id)
 """
-_CLOSE = """
+_CLOSE_ACCOUNT_SQL = """
 UPDATE accounts SET name = id || ' (closed)', login = NULL, password_hash = NULL,
     code_hash = NULL, code_expires_at = NULL, roles = '{}', delivery = NULL,
     closed_at_s = shop_now()
@@ -315,12 +331,12 @@ WHERE id = $1
 """
 
 
-class AccountInUse(Exception):
+class AccountInUseError(Exception):
     """The account cannot be closed yet. The message says what must happen first."""
 
 
 @dataclass(frozen=True)
-class Code:
+class ResetCode:
     """A single-use password reset code for the account `name`."""
 
     name: str
@@ -328,37 +344,39 @@ class Code:
     expires_at_s: int
 
 
-async def issue_code(database: Database, name: str) -> Code | None:
+async def issue_reset_code(database: Database, name: str) -> ResetCode | None:
     """Issue a password reset code, replacing any earlier one. Return None if the
     account does not exist.
     """
-    groups = ("".join(map(secrets.choice, [CODE_ALPHABET] * 4)) for _ in range(4))
+    groups = ("".join(map(secrets.choice, [RESET_CODE_ALPHABET] * 4)) for _ in range(4))
     text = "-".join(groups)
     rows = await database.write(
         "UPDATE accounts SET code_hash = $3, "
         "code_expires_at = now() + make_interval(hours => $4) "
-        f"WHERE id = ({NAMED}) "
+        f"WHERE id = ({ACCOUNT_ID_BY_NAME_SQL}) "
         "RETURNING name, extract(epoch FROM code_expires_at)::bigint AS expires_at_s",
         name,
-        login_of(name),
-        _code_digest(text),
-        CODE_HOURS,
+        normalize_login(name),
+        _reset_code_digest(text),
+        RESET_CODE_LIFETIME_HOURS,
     )
-    return Code(rows[0]["name"], text, rows[0]["expires_at_s"]) if rows else None
+    return ResetCode(rows[0]["name"], text, rows[0]["expires_at_s"]) if rows else None
 
 
-async def by_code(database: Readable, name: str, text: str) -> Account | None:
+async def find_by_reset_code(
+    database: DatabaseReader, name: str, text: str
+) -> Account | None:
     """Return the account called `name` if `text` is a valid password reset code for
     that account. Otherwise return None.
     """
     row = await database.read_row(
-        f"SELECT id, name, roles FROM accounts WHERE id = ({NAMED}) "
+        f"SELECT id, name, roles FROM accounts WHERE id = ({ACCOUNT_ID_BY_NAME_SQL}) "
         "AND code_hash = $3 AND code_expires_at > now()",
         name,
-        login_of(name),
-        _code_digest(text),
+        normalize_login(name),
+        _reset_code_digest(text),
     )
-    return account_from(row) if row else None
+    return account_from_row(row) if row else None
 
 
 async def change_password(
@@ -367,14 +385,18 @@ async def change_password(
     """Set the password, end all sessions, and return the token of a new session."""
     token = secrets.token_urlsafe(TOKEN_BYTES)
     await database.write(
-        _CHANGE, account_id, password_hash, token_digest(token), SESSION_HOURS
+        _CHANGE_PASSWORD_SQL,
+        account_id,
+        password_hash,
+        token_digest(token),
+        SESSION_LIFETIME_HOURS,
     )
     return token
 
 
-@retried_on_conflict
+@retry_on_conflict
 async def close_account(database: Database, account_id: int) -> None:
-    """Close an account permanently. Raises AccountInUse if it has open orders or a
+    """Close an account permanently. Raises AccountInUseError if it has open orders or a
     balance, or owns the shop.
     """
     async with database.transaction() as connection:
@@ -395,19 +417,19 @@ async def close_account(database: Database, account_id: int) -> None:
         waiting = await connection.fetchval(
             "SELECT count(*) FROM orders WHERE account_id = $1 AND status <> ALL($2)",
             account_id,
-            FINAL,
+            FINAL_STATUSES,
         )
         if waiting:
-            raise AccountInUse(
+            raise AccountInUseError(
                 f"{waiting} of its orders are still open: cancel them, or wait"
             )
         if account["owed"]:
-            raise AccountInUse(
+            raise AccountInUseError(
                 f"the shop owes it {account['owed']}: withdraw that first"
             )
         if Party.OWNER in account["roles"]:
-            raise AccountInUse("it owns the shop: transfer the ownership first")
-        await connection.execute(_CLOSE, account_id)
+            raise AccountInUseError("it owns the shop: transfer the ownership first")
+        await connection.execute(_CLOSE_ACCOUNT_SQL, account_id)
         await connection.execute(
             "UPDATE orders SET delivery = NULL "
             "WHERE account_id = $1 AND delivery IS NOT NULL",
@@ -418,33 +440,33 @@ async def close_account(database: Database, account_id: int) -> None:
         )
 
 
-def _code_digest(text: str) -> bytes:
+def _reset_code_digest(text: str) -> bytes:
     """Hash a reset code, ignoring dashes and case."""
-    signs = "".join(filter(str.isalnum, login_of(text)))
+    signs = "".join(filter(str.isalnum, normalize_login(text)))
     return hashlib.sha256(signs.encode()).digest()
 
 
-_LOCK = "SELECT FROM shop_state FOR UPDATE"
-_IS_OWNER = "SELECT 'owner' = ANY(roles) FROM accounts WHERE id = $1"
+_LOCK_SHOP_STATE_SQL = "SELECT FROM shop_state FOR UPDATE"
+_IS_OWNER_SQL = "SELECT 'owner' = ANY(roles) FROM accounts WHERE id = $1"
 # This query returns the pending offer to transfer the shop's ownership. It ignores an
 # offer made by an account that no longer owns the shop.
-_OFFER = """
+_OWNERSHIP_OFFER_SQL = """
 SELECT s.offered_by, s.offered_to FROM shop_state s
 JOIN accounts a ON a.id = s.offered_by AND 'owner' = ANY(a.roles)
 """
-_STEP_DOWN = """
+_REVOKE_OWNER_SQL = """
 UPDATE accounts SET roles = array_remove(roles, 'owner'),
     owed = owed + (SELECT owed FROM accounts WHERE name = $2)
 WHERE id = $1
 """
-_STEP_UP = """
+_GRANT_OWNER_SQL = """
 UPDATE accounts SET roles = array_append(array_remove(roles, 'owner'), 'owner')
 WHERE id = $1 RETURNING id, name, roles
 """
 
 
-@retried_on_conflict
-async def offer_shop(
+@retry_on_conflict
+async def offer_ownership(
     database: Database, account: Account, to: str | None
 ) -> Rejected | None:
     """Offer to transfer the shop's ownership to another account.
@@ -453,44 +475,48 @@ async def offer_shop(
     pending offer.
     """
     async with database.transaction() as connection:
-        await connection.execute(_LOCK)
-        owns = await connection.fetchval(_IS_OWNER, account.id)
-        by = str(account.id)
-        held = offer(Ownership(by if owns else ""), by, to)
-        if isinstance(held, Rejected):
-            return held
-        heir = None
+        await connection.execute(_LOCK_SHOP_STATE_SQL)
+        owns = await connection.fetchval(_IS_OWNER_SQL, account.id)
+        account_id = str(account.id)
+        ownership = apply_ownership_offer(
+            Ownership(account_id if owns else ""), account_id, to
+        )
+        if isinstance(ownership, Rejected):
+            return ownership
+        new_owner = None
         if to is not None:
-            heir = await connection.fetchval(NAMED, to, login_of(to))
-            if heir is None:
+            new_owner = await connection.fetchval(
+                ACCOUNT_ID_BY_NAME_SQL, to, normalize_login(to)
+            )
+            if new_owner is None:
                 return Rejected(Reason.INVALID_ACCOUNT)
         await connection.execute(
             "UPDATE shop_state SET offered_by = $1, offered_to = $2",
-            None if heir is None else account.id,
-            heir,
+            None if new_owner is None else account.id,
+            new_owner,
         )
     return None
 
 
-@retried_on_conflict
-async def accept_shop(
+@retry_on_conflict
+async def accept_ownership(
     database: Database, account: Account
 ) -> tuple[Account, int] | Rejected:
     """Accept an ownership offer. Return the new owner and the old owner's id."""
     async with database.transaction() as connection:
-        await connection.execute(_LOCK)
-        row = await connection.fetchrow(_OFFER)
+        await connection.execute(_LOCK_SHOP_STATE_SQL)
+        row = await connection.fetchrow(_OWNERSHIP_OFFER_SQL)
         if row is None:
             return Rejected(Reason.NOT_AUTHORIZED)
         offered = Ownership(str(row["offered_by"]), str(row["offered_to"]))
-        held = accept(offered, str(account.id))
-        if isinstance(held, Rejected):
-            return held
-        owner = await _hand_over(connection, row["offered_by"], account.id)
+        ownership = apply_ownership_acceptance(offered, str(account.id))
+        if isinstance(ownership, Rejected):
+            return ownership
+        owner = await _transfer_ownership(connection, row["offered_by"], account.id)
         return owner, row["offered_by"]
 
 
-async def _hand_over(
+async def _transfer_ownership(
     connection: asyncpg.Connection, old_id: int, new_id: int
 ) -> Account:
     # Accounts are always locked in the order of their ids, to avoid deadlocks.
@@ -498,14 +524,16 @@ async def _hand_over(
         "SELECT FROM accounts WHERE id IN ($1, $2) OR name = $3 ORDER BY id FOR UPDATE",
         old_id,
         new_id,
-        TILL,
+        PROCEEDS_ACCOUNT_NAME,
     )
-    await connection.execute(_STEP_DOWN, old_id, TILL)
-    await connection.execute("UPDATE accounts SET owed = 0 WHERE name = $1", TILL)
+    await connection.execute(_REVOKE_OWNER_SQL, old_id, PROCEEDS_ACCOUNT_NAME)
+    await connection.execute(
+        "UPDATE accounts SET owed = 0 WHERE name = $1", PROCEEDS_ACCOUNT_NAME
+    )
     await connection.execute(
         "UPDATE shop_state SET offered_by = NULL, offered_to = NULL"
     )
     await connection.execute("SELECT note_change($1), note_change($2)", old_id, new_id)
-    row = await connection.fetchrow(_STEP_UP, new_id)
+    row = await connection.fetchrow(_GRANT_OWNER_SQL, new_id)
     roles = frozenset(Party(role) for role in row["roles"])
     return Account(row["id"], row["name"], roles)

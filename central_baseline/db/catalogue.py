@@ -13,9 +13,9 @@ import asyncpg
 
 from chandlery.central_baseline.db.database import (
     Database,
-    Readable,
+    DatabaseReader,
     Row,
-    retried_on_conflict,
+    retry_on_conflict,
 )
 from chandlery.shop_contract.rules import Catalogue, Design, Rejected, Sku
 from chandlery.shop_contract.rules.catalogue import (
@@ -26,23 +26,23 @@ from chandlery.shop_contract.rules.catalogue import (
 )
 
 MAX_SMALLINT = 2**15 - 1
-MAX_REMEMBERED_SKUS = 8192
+MAX_CACHED_SKUS = 8192
 # This is a single statement so that options, prices and version come from one snapshot.
-_CATALOGUE = """
+_CATALOGUE_SQL = """
 SELECT catalogue_version, paused,
     (SELECT array_agg(kind || ':' || name ORDER BY kind, id) FROM options) AS names,
     (SELECT array_agg(ARRAY[shape, size, scent, price, stock]::text[]
         ORDER BY shape, size, scent) FROM skus) AS skus
 FROM shop_state
 """
-NEWEST_ORDERS = 64
+NEWEST_ORDER_COUNT = 64
 # asyncpg knows text[], but looks up other array types with a slow query on each new
 # connection.
-_WITH_NEWEST_ORDERS = f"""
+_CATALOGUE_WITH_ORDERS_SQL = f"""
 SELECT *,
-    ARRAY(SELECT id FROM orders ORDER BY id DESC LIMIT {NEWEST_ORDERS})::text[]
+    ARRAY(SELECT id FROM orders ORDER BY id DESC LIMIT {NEWEST_ORDER_COUNT})::text[]
     AS newest
-FROM ({_CATALOGUE}) AS catalogue
+FROM ({_CATALOGUE_SQL}) AS catalogue
 """
 
 
@@ -56,51 +56,55 @@ class IdempotencyKey:
     account_id: int
     reference: bytes
 
-    async def is_made(self, connection: asyncpg.Connection) -> bool:
+    async def is_used(self, connection: asyncpg.Connection) -> bool:
         """Return True if a change with this idempotency key has already been applied.
 
         Another transaction with the same key may still be in progress. In that case,
-        the caller's transaction fails with the exception StillUnderWay.
+        the caller's transaction fails with the exception StillInProgressError.
         """
-        mine = (self.account_id, self.reference)
-        await connection.execute("SELECT take_turns($1, ARRAY[$2::bytea])", *mine)
-        made: bool | None = await connection.fetchval(
-            "SELECT $2 = ANY(spent) FROM accounts WHERE id = $1", *mine
+        idempotency_key = (self.account_id, self.reference)
+        await connection.execute(
+            "SELECT take_turns($1, ARRAY[$2::bytea])", *idempotency_key
         )
-        return bool(made)
+        is_spent: bool | None = await connection.fetchval(
+            "SELECT $2 = ANY(spent) FROM accounts WHERE id = $1", *idempotency_key
+        )
+        return bool(is_spent)
 
-    async def note(self, connection: asyncpg.Connection) -> None:
+    async def mark_used(self, connection: asyncpg.Connection) -> None:
         """Mark this idempotency key as used, as part of the caller's transaction."""
         await connection.execute(
             "SELECT spend($1, $2)", self.account_id, self.reference
         )
 
 
-async def read_catalogue(database: Readable) -> tuple[Catalogue, bool]:
+async def read_catalogue(database: DatabaseReader) -> tuple[Catalogue, bool]:
     """Return the catalogue with prices and stock, and whether the shop is paused."""
-    row = (await database.read(_CATALOGUE))[0]
-    return catalogue_of(row), row["paused"]
+    row = (await database.read(_CATALOGUE_SQL))[0]
+    return catalogue_from_row(row), row["paused"]
 
 
-async def read_with_orders(database: Readable) -> tuple[Catalogue, bool, list[int]]:
+async def read_catalogue_with_orders(
+    database: DatabaseReader,
+) -> tuple[Catalogue, bool, list[int]]:
     """Return the catalogue, whether the shop is paused, and the latest order ids.
 
-    The list has up to `NEWEST_ORDERS` order ids, highest first. The ids and the
+    The list has up to `NEWEST_ORDER_COUNT` order ids, highest first. The ids and the
     catalogue come from the same database snapshot. The catalogue's stock levels
     therefore already reflect the listed orders.
     """
-    row = (await database.read(_WITH_NEWEST_ORDERS))[0]
-    return catalogue_of(row), row["paused"], [*map(int, row["newest"])]
+    row = (await database.read(_CATALOGUE_WITH_ORDERS_SQL))[0]
+    return catalogue_from_row(row), row["paused"], [*map(int, row["newest"])]
 
 
-@retried_on_conflict
+@retry_on_conflict
 async def change_prices(
     database: Database, prices: Sequence[tuple[Design, int]]
 ) -> int | Rejected:
     """Set several prices atomically, and return the catalogue's new version."""
     async with database.transaction() as connection:
         await connection.execute("SELECT FROM shop_state FOR UPDATE")
-        before = catalogue_of(await connection.fetchrow(_CATALOGUE))
+        before = catalogue_from_row(await connection.fetchrow(_CATALOGUE_SQL))
         after = set_prices(before, prices)
         if isinstance(after, Rejected):
             return after
@@ -111,7 +115,7 @@ async def change_prices(
             # Update the rows in primary key order. Purchases lock rows in the same
             # order, which avoids deadlocks.
             [
-                (*key_of(design), after.skus[design].price)
+                (*design_primary_key(design), after.skus[design].price)
                 for design in sorted({design for design, _ in prices})
             ],
         )
@@ -121,7 +125,7 @@ async def change_prices(
     return after.version
 
 
-@retried_on_conflict
+@retry_on_conflict
 async def change_stock(
     database: Database,
     changes: Sequence[tuple[Design, int]],
@@ -130,17 +134,17 @@ async def change_stock(
     """Adjust several stock levels atomically, and return the updated SKUs."""
     designs = sorted({design for design, _ in changes})
     async with database.transaction() as connection:
-        if once is not None and await once.is_made(connection):
-            now = catalogue_of(await connection.fetchrow(_CATALOGUE))
+        if once is not None and await once.is_used(connection):
+            now = catalogue_from_row(await connection.fetchrow(_CATALOGUE_SQL))
             return [now.skus[design] for design in designs if design in now.skus]
         # Rows are always locked in the order of their key, to avoid deadlocks.
         for design in designs:
             await connection.execute(
                 "SELECT FROM skus WHERE shape = $1 AND size = $2 AND scent = $3 "
                 "FOR UPDATE",
-                *key_of(design),
+                *design_primary_key(design),
             )
-        before = catalogue_of(await connection.fetchrow(_CATALOGUE))
+        before = catalogue_from_row(await connection.fetchrow(_CATALOGUE_SQL))
         after = adjust_stock(before, changes)
         if isinstance(after, Rejected):
             return after
@@ -149,22 +153,22 @@ async def change_stock(
             "INSERT INTO skus (shape, size, scent, price, stock) "
             "VALUES ($1, $2, $3, 0, $4) "
             "ON CONFLICT (shape, size, scent) DO UPDATE SET stock = excluded.stock",
-            [(*key_of(sku.design), sku.stock) for sku in skus],
+            [(*design_primary_key(sku.design), sku.stock) for sku in skus],
         )
         if once is not None:
-            await once.note(connection)
+            await once.mark_used(connection)
     return skus
 
 
-@retried_on_conflict
+@retry_on_conflict
 async def change_options(
     database: Database, kind: OptionKind, name: str, once: IdempotencyKey | None = None
 ) -> int | Rejected:
     """Add a candle shape, size or scent, and return the catalogue's new version."""
     async with database.transaction() as connection:
-        repeated = once is not None and await once.is_made(connection)
+        repeated = once is not None and await once.is_used(connection)
         await connection.execute("SELECT FROM shop_state FOR UPDATE")
-        before = catalogue_of(await connection.fetchrow(_CATALOGUE))
+        before = catalogue_from_row(await connection.fetchrow(_CATALOGUE_SQL))
         if repeated:
             return before.version
         after = add_option(before, kind, name)
@@ -173,14 +177,14 @@ async def change_options(
         await connection.execute(
             "INSERT INTO options (kind, id, name) VALUES ($1, $2, $3)",
             kind.value,
-            len(before.names(kind)),
+            len(before.option_names(kind)),
             name,
         )
         await connection.execute(
             "UPDATE shop_state SET catalogue_version = $1", after.version
         )
         if once is not None:
-            await once.note(connection)
+            await once.mark_used(connection)
     return after.version
 
 
@@ -189,15 +193,15 @@ async def set_paused(database: Database, paused: bool) -> None:
     await database.write("UPDATE shop_state SET paused = $1", paused)
 
 
-def catalogue_of(row: Row) -> Catalogue:
-    """Build a Catalogue from a row of the `_CATALOGUE` query."""
+def catalogue_from_row(row: Row) -> Catalogue:
+    """Build a Catalogue from a row of the `_CATALOGUE_SQL` query."""
     names: dict[str, list[str]] = {kind.value: [] for kind in OptionKind}
     for entry in row["names"] or ():
         kind, _, name = entry.partition(":")
         names[kind].append(name)
     skus = {}
     for fields in row["skus"] or ():
-        sku = _sku_of(*fields)
+        sku = _parse_sku(*fields)
         skus[sku.design] = sku
     return Catalogue(
         tuple(names["shape"]),
@@ -208,13 +212,13 @@ def catalogue_of(row: Row) -> Catalogue:
     )
 
 
-@lru_cache(MAX_REMEMBERED_SKUS)
-def _sku_of(shape: str, size: str, scent: str, price: str, stock: str) -> Sku:
+@lru_cache(MAX_CACHED_SKUS)
+def _parse_sku(shape: str, size: str, scent: str, price: str, stock: str) -> Sku:
     """Parse a SKU. Results are cached because most SKUs do not change between reads."""
     return Sku(Design(int(shape), int(size), int(scent)), int(price), int(stock))
 
 
-def key_of(design: Design) -> tuple[int, int, int]:
+def design_primary_key(design: Design) -> tuple[int, int, int]:
     """Return the primary key (shape, size, scent) of a candle design.
 
     A value that is negative or too large for a smallint column is replaced by -1, which

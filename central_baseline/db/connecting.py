@@ -17,7 +17,7 @@ from chandlery.central_baseline.dsn import Dsn
 
 # The next host is tried after these errors, which include timeouts. As in libpq, a
 # rejected login ends the search.
-_HOST_UNUSABLE = (
+_HOST_UNUSABLE_ERRORS = (
     OSError,
     asyncpg.CannotConnectNowError,
     asyncpg.ConnectionDoesNotExistError,
@@ -25,7 +25,7 @@ _HOST_UNUSABLE = (
 )
 
 
-class Connector:
+class MultiHostConnector:
     """Opens connections. A host that has failed is tried last from then on, so that it
     does not delay every new connection of a pool.
     """
@@ -33,25 +33,27 @@ class Connector:
     def __init__(self, timeout_s: float) -> None:
         """`timeout_s` is the timeout per host for URLs without `connect_timeout`."""
         self._timeout_s = timeout_s
-        self._failed: set[tuple[str | None, int]] = set()
+        self._failed_hosts: set[tuple[str | None, int]] = set()
 
     async def connect(self, dsn: Dsn, statement_cache: int = 0) -> asyncpg.Connection:
         """Return a new connection, or raise the error of the last host."""
-        arguments = {"timeout": self._timeout_s, **dsn.driver_arguments()}
+        arguments = {"timeout": self._timeout_s, **dsn.asyncpg_arguments()}
         arguments["statement_cache_size"] = statement_cache
         default = os.environ.get("PGTARGETSESSIONATTRS")
         if dsn.options.get("target_session_attrs", default) == "prefer-standby":
-            with suppress(*_HOST_UNUSABLE):
-                return await self._search(**arguments, target_session_attrs="standby")
-        return await self._search(**arguments)
+            with suppress(*_HOST_UNUSABLE_ERRORS):
+                return await self._connect_to_first_usable(
+                    **arguments, target_session_attrs="standby"
+                )
+        return await self._connect_to_first_usable(**arguments)
 
-    async def _search(
+    async def _connect_to_first_usable(
         self, host: list[str] | None, port: list[int], **arguments: Any
     ) -> asyncpg.Connection:
         servers = [(host[n] if host else None, number) for n, number in enumerate(port)]
-        *others, last = sorted(servers, key=lambda server: server in self._failed)
+        *others, last = sorted(servers, key=lambda server: server in self._failed_hosts)
         for server in others:
-            with suppress(*_HOST_UNUSABLE):
+            with suppress(*_HOST_UNUSABLE_ERRORS):
                 return await self._connect_to(server, arguments)
         return await self._connect_to(last, arguments)
 
@@ -63,8 +65,8 @@ class Connector:
             connection = await asyncpg.connect(
                 host=[host] if host else None, port=[port], **arguments
             )
-        except _HOST_UNUSABLE:
-            self._failed.add(server)
+        except _HOST_UNUSABLE_ERRORS:
+            self._failed_hosts.add(server)
             raise
-        self._failed.discard(server)
+        self._failed_hosts.discard(server)
         return connection

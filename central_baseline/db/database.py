@@ -5,7 +5,7 @@ replicas.
 waiting to commit is never cancelled. After `STATEMENT_TIMEOUT_S` its outcome is
 reported as unknown, and its connection stays in use until the server ends the
 statement. The outcome is also unknown if PostgreSQL warns that it stopped waiting for a
-synchronous standby. If no connection is free within `ACQUIRE_S`, the request is
+synchronous standby. If no connection is free within `ACQUIRE_TIMEOUT_S`, the request is
 rejected and has no effect.
 
 The type of each exception says whether the write may have happened. If the request had
@@ -13,17 +13,18 @@ no effect, the client may retry on another server. If it may have committed, the
 must retry with the same idempotency key (called the "reference"). An exception
 describes only the current request, not earlier requests with the same key.
 
-A read from a replica is at most `STALE_S` seconds behind the primary. To ensure this,
-the primary's WAL position is recorded twice a second. A replica is used only if it has
-replayed the position recorded by the previous check. An account that wrote within the
-last `STALE_S` seconds reads from the primary. Replicas that fail or stall are skipped,
-and replicas in another region are used only when the primary does not respond.
+A read from a replica is at most `MAX_STALENESS_S` seconds behind the primary. To ensure
+this, the primary's WAL position is recorded twice a second. A replica is used only if
+it has replayed the position recorded by the previous check. An account that wrote
+within the last `MAX_STALENESS_S` seconds reads from the primary. Replicas that fail or
+stall are skipped, and replicas in another region are used only when the primary does
+not respond.
 
 While the cluster elects a new primary, replicas keep serving reads for at most
-`ELECTION_S` seconds. Only the replicas with the highest WAL position are used, because
-they hold the last acknowledged writes. The public catalogue stays readable for longer,
-up to `LAST_RESORT_S` seconds, from any node that has reached the primary's last
-recorded position (see shop/catalogue_view.py).
+`ELECTION_TIMEOUT_S` seconds. Only the replicas with the highest WAL position are used,
+because they hold the last acknowledged writes. The public catalogue stays readable for
+longer, up to `MAX_FALLBACK_AGE_S` seconds, from any node that has reached the primary's
+last recorded position (see shop/catalogue_view.py).
 
 Source: PostgreSQL manual, 26.2.8 (a cancelled wait returns success with a warning), and
 syncrep.c, SyncRepWaitForLSN (the wait ends when a standby confirms, the statement is
@@ -51,14 +52,14 @@ from typing import Any, Generic, ParamSpec, Protocol, TypeAlias, TypeVar
 
 import asyncpg
 
-from chandlery.central_baseline.db.connecting import Connector
+from chandlery.central_baseline.db.connecting import MultiHostConnector
 from chandlery.central_baseline.dsn import Dsn
-from chandlery.common.showing import shown_error
+from chandlery.common.showing import format_redacted_error
 
 LOG = logging.getLogger("chandlery.database")
 
 
-class Closable(Protocol):
+class ClosableConnection(Protocol):
     """The methods that the pool needs from a connection."""
 
     def is_closed(self) -> bool: ...
@@ -68,13 +69,13 @@ class Closable(Protocol):
     async def close(self) -> None: ...
 
 
-C = TypeVar("C", bound=Closable)
+C = TypeVar("C", bound=ClosableConnection)
 
-_IS_URGENT = ContextVar("is_urgent", default=False)
+_HAS_POOL_PRIORITY = ContextVar("is_urgent", default=False)
 
 
 @contextmanager
-def urgent() -> Iterator[None]:
+def pool_priority() -> Iterator[None]:
     """Give the SQL statements inside this `with` block priority when they wait for a
     pooled connection.
 
@@ -83,14 +84,14 @@ def urgent() -> Iterator[None]:
     database appear dead. A delayed catalogue refresh would hold up every catalogue
     request.
     """
-    token = _IS_URGENT.set(True)
+    token = _HAS_POOL_PRIORITY.set(True)
     try:
         yield
     finally:
-        _IS_URGENT.reset(token)
+        _HAS_POOL_PRIORITY.reset(token)
 
 
-class Pool(Generic[C]):
+class ConnectionPool(Generic[C]):
     """A bounded connection pool that reuses the most recently returned connection
     first.
 
@@ -106,11 +107,11 @@ class Pool(Generic[C]):
         callback `connect` opens a new connection when one is needed.
         """
         self._connect = connect
-        self._most = most
+        self._max_size = most
         self._free_slots = most
-        self._waiting: deque[asyncio.Future[None]] = deque()
-        self._free: list[C] = []
-        self._lent: set[C] = set()
+        self._waiters: deque[asyncio.Future[None]] = deque()
+        self._idle: list[C] = []
+        self._in_use: set[C] = set()
 
     async def acquire(self, patience_s: float) -> C:
         """Return an open connection. Raises TimeoutError if none becomes free within
@@ -118,31 +119,31 @@ class Pool(Generic[C]):
         """
         await self._take_slot(patience_s)
         try:
-            connection = self._kept() or await self._connect()
+            connection = self._pop_idle_connection() or await self._connect()
         except BaseException:
             self._return_slot()
             raise
-        self._lent.add(connection)
+        self._in_use.add(connection)
         return connection
 
     def release(self, connection: C) -> None:
         """Return a connection to the pool, or discard it if it is closed."""
-        self._lent.discard(connection)
+        self._in_use.discard(connection)
         if not connection.is_closed():
-            self._free.append(connection)
+            self._idle.append(connection)
         self._return_slot()
 
     async def close(self) -> None:
         """Wait until all connections are returned, then close them."""
-        for _ in range(self._most):
+        for _ in range(self._max_size):
             await self._take_slot(None)
-        for connection in self._free:
+        for connection in self._idle:
             await connection.close()
-        self._free.clear()
+        self._idle.clear()
 
     def terminate(self) -> None:
         """Close every connection immediately, including those in use."""
-        for connection in (*self._free, *self._lent):
+        for connection in (*self._idle, *self._in_use):
             connection.terminate()
 
     async def _take_slot(self, timeout_s: float | None) -> None:
@@ -150,7 +151,9 @@ class Pool(Generic[C]):
             self._free_slots -= 1
             return
         slot: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.insert(0 if _IS_URGENT.get() else len(self._waiting), slot)
+        self._waiters.insert(
+            0 if _HAS_POOL_PRIORITY.get() else len(self._waiters), slot
+        )
         try:
             async with asyncio.timeout(timeout_s):
                 await slot
@@ -160,19 +163,19 @@ class Pool(Generic[C]):
                 # out or was cancelled. Return the unused slot to the pool.
                 self._return_slot()
             with suppress(ValueError):
-                self._waiting.remove(slot)
+                self._waiters.remove(slot)
             raise
 
     def _return_slot(self) -> None:
-        while self._waiting:
-            if not (slot := self._waiting.popleft()).done():
+        while self._waiters:
+            if not (slot := self._waiters.popleft()).done():
                 slot.set_result(None)
                 return
         self._free_slots += 1
 
-    def _kept(self) -> C | None:
-        while self._free:
-            connection = self._free.pop()
+    def _pop_idle_connection(self) -> C | None:
+        while self._idle:
+            connection = self._idle.pop()
             if not connection.is_closed():
                 return connection
         return None
@@ -192,35 +195,35 @@ class OutcomeUnknown(Exception):
     """A write was sent but not reliably confirmed, so it may have committed."""
 
 
-class StillUnderWay(OutcomeUnknown):
+class StillInProgressError(OutcomeUnknown):
     """This request had no effect, but an earlier request for the same change is still
     in progress and may commit.
     """
 
 
-class ReferenceClosed(Exception):
+class ClosedIdempotencyKeyError(Exception):
     """The write was rejected because its idempotency key (called "reference") is no
     longer usable. The key was either cancelled or already used for a different change.
     """
 
 
-class PremiseFailed(Exception):
+class StaleReadError(Exception):
     """A write failed because the data changed after the caller had read it. The caller
     must read the data again and retry.
     """
 
 
-PREMISE_SQLSTATE = "SH001"
+STALE_READ_SQLSTATE = "SH001"
 # This maps the SQLSTATE codes raised by the schema's functions to exceptions.
-_BY_SQLSTATE: dict[str, type[Exception]] = {
-    PREMISE_SQLSTATE: PremiseFailed,
-    "SH002": StillUnderWay,
-    "SH003": ReferenceClosed,
+_ERROR_BY_SQLSTATE: dict[str, type[Exception]] = {
+    STALE_READ_SQLSTATE: StaleReadError,
+    "SH002": StillInProgressError,
+    "SH003": ClosedIdempotencyKeyError,
 }
 # These errors guarantee that the statement did not commit. They occur when the server
 # is starting, stopping, read-only or out of disk space, for example. (If the WAL disk
 # is full, PostgreSQL crashes instead of returning an error.)
-_NOT_DONE = (
+_NO_EFFECT_ERRORS = (
     asyncpg.DiskFullError,
     asyncpg.OutOfMemoryError,
     asyncpg.CannotConnectNowError,
@@ -231,12 +234,12 @@ _NOT_DONE = (
     asyncpg.UndefinedTableError,  # The schema does not exist yet.
     asyncpg.UndefinedFunctionError,
 )
-_NO_LOCK = (
+_LOCK_ERRORS = (
     asyncpg.LockNotAvailableError,
     asyncpg.DeadlockDetectedError,
     asyncpg.SerializationError,
 )
-_CONNECTION_LOST = (
+_CONNECTION_LOST_ERRORS = (
     asyncpg.PostgresConnectionError,
     asyncpg.InterfaceError,
     # asyncpg raises this if a server sends its shutdown message on an idle connection.
@@ -245,39 +248,44 @@ _CONNECTION_LOST = (
     OSError,
     TimeoutError,
 )
-CONNECT_FAILURES = (*_NOT_DONE, *_CONNECTION_LOST, asyncpg.PostgresError)
-STATEMENT_FAILURES = (asyncpg.PostgresError, *_CONNECTION_LOST)
+CONNECT_FAILURES = (*_NO_EFFECT_ERRORS, *_CONNECTION_LOST_ERRORS, asyncpg.PostgresError)
+STATEMENT_FAILURES = (asyncpg.PostgresError, *_CONNECTION_LOST_ERRORS)
 
 
-def outcome_of(error: BaseException) -> Exception | None:
+def translate_database_error(error: BaseException) -> Exception | None:
     """Convert a database error to an exception that says whether the write may have
     committed.
 
     Return None for an unexpected error, which the caller must re-raise.
     """
-    ours = _BY_SQLSTATE.get(getattr(error, "sqlstate", None) or "")
-    if ours is not None:
-        return ours(str(error))
-    if isinstance(error, _NOT_DONE):
+    mapped_outcome = _ERROR_BY_SQLSTATE.get(getattr(error, "sqlstate", None) or "")
+    if mapped_outcome is not None:
+        return mapped_outcome(str(error))
+    if isinstance(error, _NO_EFFECT_ERRORS):
         return DatabaseUnavailable(str(error))
-    if isinstance(error, _NO_LOCK):
+    if isinstance(error, _LOCK_ERRORS):
         return Overloaded(str(error))
-    if isinstance(error, _CONNECTION_LOST):
+    if isinstance(error, _CONNECTION_LOST_ERRORS):
         return OutcomeUnknown(f"{type(error).__name__}: {error}")
     return None
 
 
-def is_refused(error: BaseException) -> bool:
+def is_statement_rejected(error: BaseException) -> bool:
     """Return True if the error means that the database rejected one statement and
     rolled it back. Other statements may still succeed.
     """
-    refusals = (PremiseFailed, ReferenceClosed, StillUnderWay, asyncpg.PostgresError)
-    return isinstance(error, refusals) or isinstance(error.__cause__, _NO_LOCK)
+    refusals = (
+        StaleReadError,
+        ClosedIdempotencyKeyError,
+        StillInProgressError,
+        asyncpg.PostgresError,
+    )
+    return isinstance(error, refusals) or isinstance(error.__cause__, _LOCK_ERRORS)
 
 
 @contextmanager
-def one_at_a_time() -> Iterator[None]:
-    """Raise StillUnderWay if a database lock times out inside this `with` block.
+def lock_timeout_as_in_progress() -> Iterator[None]:
+    """Raise StillInProgressError if a database lock times out inside this `with` block.
 
     That exception tells the client that the outcome is unknown. An earlier attempt at
     the same write may be holding the lock, and may still commit.
@@ -286,35 +294,37 @@ def one_at_a_time() -> Iterator[None]:
         yield
     except Overloaded as outcome:
         if isinstance(outcome.__cause__, asyncpg.LockNotAvailableError):
-            raise StillUnderWay("an earlier request may hold the lock") from outcome
+            raise StillInProgressError(
+                "an earlier request may hold the lock"
+            ) from outcome
         raise
 
 
-ACQUIRE_S = 2.0  # A request waits at most this long for a free connection.
-CONNECT_S = 2.0
+ACQUIRE_TIMEOUT_S = 2.0  # A request waits at most this long for a free connection.
+CONNECT_TIMEOUT_S = 2.0
 # Maximum seconds to wait for a statement. A commit can take this long when it is
 # waiting for a synchronous standby that is down.
 STATEMENT_TIMEOUT_S = 10.0
 # Maximum wait for a database lock. Aborting this wait is safe, because the transaction
 # has not started to commit.
 LOCK_TIMEOUT_MS = 3000
-STATEMENT_CACHE = 200
+STATEMENT_CACHE_SIZE = 200
 
 # TCP keepalive settings: idle seconds, seconds between probes, and number of probes.
 # The shop never cancels a commit. Without keepalives, a commit would hold its
 # connection forever if the database server went silent.
-KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 3, "TCP_KEEPCNT": 3}
+TCP_KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 3, "TCP_KEEPCNT": 3}
 
 Row: TypeAlias = Any  # This is asyncpg.Record, which has no type annotations.
 T = TypeVar("T")
 P = ParamSpec("P")
 
-CONFLICT_ATTEMPTS = 5
+MAX_CONFLICT_ATTEMPTS = 5
 """Maximum number of attempts at a transaction that conflicts with concurrent ones."""
-_CONFLICTS = (asyncpg.SerializationError, asyncpg.DeadlockDetectedError)
+_CONFLICT_ERRORS = (asyncpg.SerializationError, asyncpg.DeadlockDetectedError)
 
 
-def retried_on_conflict(
+def retry_on_conflict(
     transact: Callable[P, Awaitable[T]],
 ) -> Callable[P, Coroutine[Any, Any, T]]:
     """Decorate a transaction so that it is retried after a serialization failure or a
@@ -322,14 +332,14 @@ def retried_on_conflict(
     """
 
     @wraps(transact)
-    async def retrying(*arguments: P.args, **named: P.kwargs) -> T:
-        for _ in range(CONFLICT_ATTEMPTS - 1):
+    async def retrying(*arguments: P.args, **kwargs: P.kwargs) -> T:
+        for _ in range(MAX_CONFLICT_ATTEMPTS - 1):
             try:
-                return await transact(*arguments, **named)
+                return await transact(*arguments, **kwargs)
             except Overloaded as outcome:
-                if not isinstance(outcome.__cause__, _CONFLICTS):
+                if not isinstance(outcome.__cause__, _CONFLICT_ERRORS):
                     raise
-        return await transact(*arguments, **named)
+        return await transact(*arguments, **kwargs)
 
     return retrying
 
@@ -349,11 +359,11 @@ def session_settings() -> dict[str, str]:
 
 
 @asynccontextmanager
-async def connected(dsn: Dsn) -> AsyncIterator[asyncpg.Connection]:
+async def admin_connection(dsn: Dsn) -> AsyncIterator[asyncpg.Connection]:
     """Open a single connection for administrative tasks. Statement caching is off, so
     that the connection also works through a connection pooler.
     """
-    connection = await Connector(STATEMENT_TIMEOUT_S).connect(dsn)
+    connection = await MultiHostConnector(STATEMENT_TIMEOUT_S).connect(dsn)
     try:
         yield connection
     finally:
@@ -396,17 +406,17 @@ class Database:
         self._options = {"application_name": name}
         if is_primary:
             self._options["target_session_attrs"] = "read-write"
-        self._connector = Connector(CONNECT_S)
-        self._statement_cache = STATEMENT_CACHE
+        self._connector = MultiHostConnector(CONNECT_TIMEOUT_S)
+        self._statement_cache_size = STATEMENT_CACHE_SIZE
         # Text of the last connection error, kept to avoid logging the same error
         # repeatedly.
-        self._refusal = ""
-        self._patience_s = patience_s
-        self._pool = Pool(self._connect, connections)
+        self._last_connect_error = ""
+        self._read_timeout_s = patience_s
+        self._pool = ConnectionPool(self._connect, connections)
         # Synchronous replication warnings from PostgreSQL, by connection. After such a
         # warning, it is unknown whether the commit reached a standby.
         self._warnings: dict[asyncpg.Connection, str] = {}
-        self._given_up: set[asyncio.Task[Any]] = set()
+        self._abandoned_tasks: set[asyncio.Task[Any]] = set()
 
     async def close(self) -> None:
         """Close the pool after running statements end, or after a timeout."""
@@ -423,14 +433,14 @@ class Database:
         try:
             return await self._read_once(sql, *values)
         except STATEMENT_FAILURES as error:
-            if outcome_of(error) is None:
+            if translate_database_error(error) is None:
                 raise
-            if self._patience_s is not None:
+            if self._read_timeout_s is not None:
                 raise DatabaseUnavailable(str(error)) from error
         try:
             return await self._read_once(sql, *values)
         except STATEMENT_FAILURES as error:
-            if outcome_of(error) is None:
+            if translate_database_error(error) is None:
                 raise
             raise DatabaseUnavailable(str(error)) from error
 
@@ -439,16 +449,16 @@ class Database:
         rows = await self.read(sql, *values)
         return rows[0] if rows else None
 
-    async def scan(self, sql: str) -> list[Row]:
+    async def read_slow_query(self, sql: str) -> list[Row]:
         """Run a slow read-only statement, to which `patience_s` does not apply."""
         try:
             return await self._read_once(sql, timeout_s=STATEMENT_TIMEOUT_S)
         except STATEMENT_FAILURES as error:
-            if outcome_of(error) is None:
+            if translate_database_error(error) is None:
                 raise
             raise DatabaseUnavailable(str(error)) from error
 
-    @retried_on_conflict
+    @retry_on_conflict
     async def write(self, sql: str, *values: Any) -> list[Row]:
         """Run one statement as a transaction, and return once it is durable."""
         connection = await self._acquire()
@@ -473,7 +483,7 @@ class Database:
                         await transaction.rollback()
                     raise
         except BaseException:
-            self._give_back(connection)
+            self._release(connection)
             raise
         finally:
             watchdog.cancel()
@@ -489,46 +499,49 @@ class Database:
         disconnect while it waits for a standby. Opening replacement connections would
         then exhaust the server's connection limit.
         """
-        running = asyncio.create_task(self._run(connection, statement))
+        running = asyncio.create_task(self._run_statement(connection, statement))
         try:
             await asyncio.wait([running], timeout=STATEMENT_TIMEOUT_S)
         finally:
             if not running.done():
-                self._given_up.add(running)
-                running.add_done_callback(self._forget)
+                self._abandoned_tasks.add(running)
+                running.add_done_callback(self._discard_abandoned_task)
         if not running.done():
             raise OutcomeUnknown("the commit timed out")
         return running.result()
 
-    async def _run(
+    async def _run_statement(
         self, connection: asyncpg.Connection, statement: Coroutine[Any, Any, T]
     ) -> T:
         try:
             with _translated_errors(connection):
                 result = await statement
         finally:
-            warning = self._give_back(connection)
+            warning = self._release(connection)
         if warning is not None:
             raise OutcomeUnknown(warning)
         return result
 
-    def _forget(self, ended: asyncio.Task[Any]) -> None:
-        self._given_up.discard(ended)
-        if not ended.cancelled():
+    def _discard_abandoned_task(self, finished: asyncio.Task[Any]) -> None:
+        self._abandoned_tasks.discard(finished)
+        if not finished.cancelled():
             # Retrieve the exception so that asyncio does not log it as unhandled.
-            ended.exception()
+            finished.exception()
 
     async def _read_once(
         self, sql: str, *values: Any, timeout_s: float | None = None
     ) -> list[Row]:
         connection = await self._acquire()
         watchdog = asyncio.get_running_loop().call_later(
-            timeout_s or self._patience_s or STATEMENT_TIMEOUT_S, connection.terminate
+            timeout_s or self._read_timeout_s or STATEMENT_TIMEOUT_S,
+            connection.terminate,
         )
         try:
             rows: list[Row] = await connection.fetch(sql, *values)
         except STATEMENT_FAILURES as error:
-            if isinstance(outcome_of(error), DatabaseUnavailable | OutcomeUnknown):
+            if isinstance(
+                translate_database_error(error), DatabaseUnavailable | OutcomeUnknown
+            ):
                 connection.terminate()
             raise
         except asyncio.CancelledError:
@@ -536,21 +549,21 @@ class Database:
             raise
         finally:
             watchdog.cancel()
-            self._give_back(connection)
+            self._release(connection)
         return rows
 
     async def _acquire(self) -> asyncpg.Connection:
         try:
-            return await self._pool.acquire(ACQUIRE_S)
+            return await self._pool.acquire(ACQUIRE_TIMEOUT_S)
         except TimeoutError as error:
             raise Overloaded("every database connection is in use") from error
         except CONNECT_FAILURES as error:
-            if (refusal := shown_error(error)) != self._refusal:
-                self._refusal = refusal
+            if (refusal := format_redacted_error(error)) != self._last_connect_error:
+                self._last_connect_error = refusal
                 LOG.warning("cannot connect to the database: %s", refusal)
             raise DatabaseUnavailable(str(error)) from error
 
-    def _give_back(self, connection: asyncpg.Connection) -> str | None:
+    def _release(self, connection: asyncpg.Connection) -> str | None:
         """Return a connection to the pool. If PostgreSQL sent a synchronous replication
         warning on it, close the connection and return the warning's text.
         """
@@ -561,11 +574,11 @@ class Database:
         return warning
 
     async def _connect(self) -> asyncpg.Connection:
-        dsn = Dsn.parse(self._dsn).replacing(**self._options)
-        statement_cache = self._statement_cache
+        dsn = Dsn.parse(self._dsn).with_options(**self._options)
+        statement_cache = self._statement_cache_size
         try:
             connection = await self._connector.connect(dsn, statement_cache)
-            has_pooler = await self._prepare(connection)
+            has_pooler = await self._configure_connection(connection)
         except TimeoutError as error:
             raise ConnectionError("the connection attempt timed out") from error
         if has_pooler and statement_cache:
@@ -573,12 +586,12 @@ class Database:
             # on only one server connection, but a connection pooler may use a different
             # server connection for each transaction.
             connection.terminate()
-            self._statement_cache = 0
+            self._statement_cache_size = 0
             return await self._connect()
-        self._refusal = ""
+        self._last_connect_error = ""
         return connection
 
-    async def _prepare(self, connection: asyncpg.Connection) -> bool:
+    async def _configure_connection(self, connection: asyncpg.Connection) -> bool:
         """Configure a new connection, and return True if it goes through a pooler."""
         connection.add_log_listener(self._on_notice)
         # Apply the session settings with SET, because connection poolers reject them as
@@ -591,7 +604,7 @@ class Database:
             await connection.set_type_codec(
                 "numeric", schema="pg_catalog", encoder=str, decoder=int, format="text"
             )
-            async with asyncio.timeout(CONNECT_S):
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 return await is_pooled(connection, settings)
         except BaseException:
             connection.terminate()
@@ -612,16 +625,16 @@ class Database:
 @contextmanager
 def _translated_errors(connection: asyncpg.Connection) -> Iterator[None]:
     """Convert database errors in this block to exceptions that say whether the write
-    may have committed (see `outcome_of`).
+    may have committed (see `translate_database_error`).
     """
     try:
         yield
     except STATEMENT_FAILURES as error:
-        outcome = outcome_of(error)
+        outcome = translate_database_error(error)
         if outcome is None:
             raise
         lost = isinstance(outcome, DatabaseUnavailable | OutcomeUnknown)
-        if lost and not isinstance(outcome, StillUnderWay):
+        if lost and not isinstance(outcome, StillInProgressError):
             # Close the connection, because its server may no longer be the primary. The
             # next connection will be opened to the current primary.
             connection.terminate()
@@ -637,40 +650,42 @@ def _enable_keepalive(connection: asyncpg.Connection) -> None:
     kernel = connection._transport.get_extra_info("socket")
     if kernel.family != socket.AF_UNIX:
         kernel.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in KEEPALIVE.items():
+        for name, value in TCP_KEEPALIVE_OPTIONS.items():
             if hasattr(socket, name):  # Not every platform has all of these options.
                 kernel.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
-STALE_S = 3.0
+MAX_STALENESS_S = 3.0
 CHECK_INTERVAL_S = 0.5
 # After a successful replication lag check, a replica may serve reads for this many
 # seconds.
-FRESH_S = 1.0
+REPLICA_FRESHNESS_S = 1.0
 CHECK_TIMEOUT_S = 0.5  # Timeout for querying a database's WAL position.
 # A database's latency is estimated as the minimum of this many recent measurements.
 LATENCY_SAMPLES = 8
 # A replica is assumed to be in another region if its latency exceeds the primary's by
 # more than this many seconds.
 REMOTE_LATENCY_S = 0.01
-ELECTION_S = 30.0
-LAST_RESORT_S = 3600.0
+ELECTION_TIMEOUT_S = 30.0
+MAX_FALLBACK_AGE_S = 3600.0
 REPLICA_TIMEOUT_S = 1.0
-MAX_WRITERS = 50_000
-NOBODY = 0  # Placeholder account id for requests from visitors who are not logged in.
+MAX_TRACKED_WRITERS = 50_000
+ANONYMOUS_ACCOUNT_ID = (
+    0  # Placeholder account id for requests from visitors who are not logged in.
+)
 
 # This query returns the primary's WAL position, or no row if it runs on a standby. It
 # can run on a standby after a failover, while the database proxy still routes to the
 # former primary.
-_PRIMARY_POSITION = """
+_PRIMARY_WAL_POSITION_SQL = """
 SELECT pg_current_wal_lsn() AS position WHERE NOT pg_is_in_recovery()
 """
-_REPLICA_POSITION = """
+_REPLICA_WAL_POSITION_SQL = """
 SELECT pg_is_in_recovery() AS standby, pg_last_wal_replay_lsn() AS position
 """
 
 
-class Readable(Protocol):
+class DatabaseReader(Protocol):
     """A source of read-only query results."""
 
     async def read(self, sql: str, *values: Any) -> list[Row]:
@@ -680,18 +695,18 @@ class Readable(Protocol):
         """Run a read-only statement and return its first row, or None."""
 
 
-class WithFallback:
+class FallbackReader:
     """Reads from one database, and from another if that fails."""
 
     def __init__(self, first: Database, second: Database) -> None:
-        self.first = first
-        self.second = second
+        self.preferred = first
+        self.fallback = second
 
     async def read(self, sql: str, *values: Any) -> list[Row]:
         try:
-            return await self.first.read(sql, *values)
+            return await self.preferred.read(sql, *values)
         except (DatabaseUnavailable, Overloaded):
-            return await self.second.read(sql, *values)
+            return await self.fallback.read(sql, *values)
 
     async def read_row(self, sql: str, *values: Any) -> Row | None:
         rows = await self.read(sql, *values)
@@ -705,19 +720,19 @@ class ReadRouter:
         self._primary = primary
         self._replicas = list(replicas)
         self._fresh_until = [0.0] * len(self._replicas)
-        self._took_s = {
+        self._latency_samples_s = {
             d: deque([0.0], LATENCY_SAMPLES) for d in (primary, *self._replicas)
         }
         # This is the primary's WAL position at the last successful check.
-        self._noted: int | None = None
-        self._noted_at = -math.inf
+        self._primary_position: int | None = None
+        self._primary_seen_at = -math.inf
         # One flag per database node. A flag is True if the node was a standby at the
         # time of the primary's last successful health check.
-        self._followed = [False] * len(self._replicas)
+        self._was_standby = [False] * len(self._replicas)
         self._has_primary = True  # Assume that there is a primary until a check fails.
-        self._last_resort: list[Database] = []
-        self._turn = 0
-        self._writers: OrderedDict[int, float] = OrderedDict()
+        self._fallback_nodes: list[Database] = []
+        self._round_robin_index = 0
+        self._recent_writers: OrderedDict[int, float] = OrderedDict()
 
     @property
     def has_replicas(self) -> bool:
@@ -729,7 +744,7 @@ class ReadRouter:
         return self._primary
 
     @property
-    def copies(self) -> Sequence[Database]:
+    def node_pools(self) -> Sequence[Database]:
         """One connection pool for each database node, in the configured order.
 
         These pools connect to the nodes directly, not through the database proxy. The
@@ -738,20 +753,20 @@ class ReadRouter:
         return self._replicas
 
     @property
-    def is_dark(self) -> bool:
+    def has_no_readable_node(self) -> bool:
         """True if orders cannot be read at all, because no primary responds and no
         replica is known to be up to date.
         """
-        return not self._has_primary and not self._in_rotation(time.monotonic())
+        return not self._has_primary and not self._fresh_replicas(time.monotonic())
 
     @property
-    def unseen_s(self) -> float:
+    def primary_silence_s(self) -> float:
         """Seconds since a primary last responded to a health check, or infinity if no
         primary has ever responded.
         """
-        return time.monotonic() - self._noted_at
+        return time.monotonic() - self._primary_seen_at
 
-    def last_resort(self) -> list[Database]:
+    def fallback_nodes(self) -> list[Database]:
         """Return the database nodes that can serve the catalogue while there is no
         primary.
 
@@ -759,78 +774,90 @@ class ReadRouter:
         node with the highest position comes first. Do not read orders from these nodes,
         because their newest changes may still be rolled back.
         """
-        return self._last_resort if self.unseen_s <= LAST_RESORT_S else []
+        return (
+            self._fallback_nodes if self.primary_silence_s <= MAX_FALLBACK_AGE_S else []
+        )
 
     async def close(self) -> None:
         for database in (*self._replicas, self._primary):
             await database.close()
 
-    def wrote(self, account_id: int) -> None:
+    def record_write(self, account_id: int) -> None:
         """Record that an account has just written, so that its next reads go to the
         primary and see the write.
         """
-        self._writers[account_id] = time.monotonic()
-        self._writers.move_to_end(account_id)
-        while len(self._writers) > MAX_WRITERS:
-            self._writers.popitem(last=False)
+        self._recent_writers[account_id] = time.monotonic()
+        self._recent_writers.move_to_end(account_id)
+        while len(self._recent_writers) > MAX_TRACKED_WRITERS:
+            self._recent_writers.popitem(last=False)
 
-    def reader(self, account_id: int, written_ago_s: float | None = None) -> Readable:
+    def choose_reader(
+        self, account_id: int, written_ago_s: float | None = None
+    ) -> DatabaseReader:
         """Choose the primary or a replica for a read by the given account.
 
-        `written_ago_s` is the number of seconds since the client's last write. The
-        client reports this value, because a different app server may have handled the
-        write.
+        `written_ago_s` is the number of seconds since the client's last
+        write. The client reports this value, because a different app server may have
+        handled the write.
         """
         now = time.monotonic()
-        ago_s = now - self._writers.get(account_id, -STALE_S)
+        ago_s = now - self._recent_writers.get(account_id, -MAX_STALENESS_S)
         if written_ago_s is not None:
             ago_s = min(ago_s, written_ago_s)
-        fresh = self._in_rotation(now)
-        if not fresh or ago_s < STALE_S:
+        fresh = self._fresh_replicas(now)
+        if not fresh or ago_s < MAX_STALENESS_S:
             return self._primary
         # Use a nearby replica. An account always reads from the same replica, because
         # another replica may lag more and lack data that the account has already seen.
-        fresh = [replica for replica in fresh if not self._is_far(replica)]
+        fresh = [replica for replica in fresh if not self._is_remote(replica)]
         if not fresh:
-            return self.newest()
-        self._turn += 1
-        chosen = account_id if account_id != NOBODY else self._turn
-        return WithFallback(fresh[chosen % len(fresh)], self._primary)
+            return self.freshest_reader()
+        self._round_robin_index += 1
+        routing_key = (
+            account_id
+            if account_id != ANONYMOUS_ACCOUNT_ID
+            else self._round_robin_index
+        )
+        return FallbackReader(fresh[routing_key % len(fresh)], self._primary)
 
-    def newest(self) -> Readable:
+    def freshest_reader(self) -> DatabaseReader:
         """Return a reader that uses the primary, and falls back to an up-to-date
         replica if the primary fails.
         """
-        fresh = self._in_rotation(time.monotonic())
+        fresh = self._fresh_replicas(time.monotonic())
         if not fresh:
             return self._primary
-        self._turn += 1
-        return WithFallback(self._primary, fresh[self._turn % len(fresh)])
-
-    def _is_far(self, replica: Database) -> bool:
-        """Return True if the replica's latency shows that it is in a remote region."""
-        return (
-            min(self._took_s[replica])
-            > min(self._took_s[self._primary]) + REMOTE_LATENCY_S
+        self._round_robin_index += 1
+        return FallbackReader(
+            self._primary, fresh[self._round_robin_index % len(fresh)]
         )
 
-    def _in_rotation(self, now: float) -> list[Database]:
+    def _is_remote(self, replica: Database) -> bool:
+        """Return True if the replica's latency shows that it is in a remote region."""
+        return (
+            min(self._latency_samples_s[replica])
+            > min(self._latency_samples_s[self._primary]) + REMOTE_LATENCY_S
+        )
+
+    def _fresh_replicas(self, now: float) -> list[Database]:
         return [
             replica
             for replica, until in zip(self._replicas, self._fresh_until, strict=True)
             if now < until
         ]
 
-    async def watch(self) -> None:
+    async def monitor_replicas(self) -> None:
         """Check the WAL position of every database node once per `CHECK_INTERVAL_S`,
         until the task is cancelled.
         """
         while self._replicas:
-            began = time.monotonic()
-            await self.look()
-            await asyncio.sleep(max(0.0, CHECK_INTERVAL_S - (time.monotonic() - began)))
+            started_s = time.monotonic()
+            await self.check_replicas()
+            await asyncio.sleep(
+                max(0.0, CHECK_INTERVAL_S - (time.monotonic() - started_s))
+            )
 
-    async def look(self) -> None:
+    async def check_replicas(self) -> None:
         """Query each database node's WAL position, and decide which replicas may serve
         reads.
 
@@ -838,54 +865,73 @@ class ReadRouter:
         has reached the position recorded by the previous call.
         """
         primary, *seen = await asyncio.gather(
-            self._position(self._primary, _PRIMARY_POSITION),
-            *(self._position(r, _REPLICA_POSITION) for r in self._replicas),
+            self._query_wal_position(self._primary, _PRIMARY_WAL_POSITION_SQL),
+            *(
+                self._query_wal_position(r, _REPLICA_WAL_POSITION_SQL)
+                for r in self._replicas
+            ),
         )
         now = time.monotonic()
-        wanted = self._noted if now - self._noted_at <= ELECTION_S else None
+        min_position = (
+            self._primary_position
+            if now - self._primary_seen_at <= ELECTION_TIMEOUT_S
+            else None
+        )
         replayed = [
             row["position"] if row is not None and row["standby"] else None
             for row in seen
         ]
         self._has_primary = primary is not None
         if primary is not None:
-            self._noted, self._noted_at = primary["position"], now
-            self._followed = [at is not None for at in replayed]
-            self._last_resort = []
+            self._primary_position, self._primary_seen_at = primary["position"], now
+            self._was_standby = [at is not None for at in replayed]
+            self._fallback_nodes = []
         else:
-            self._last_resort = self._replicas_at(self._noted, replayed)
+            self._fallback_nodes = self._replicas_caught_up_to(
+                self._primary_position, replayed
+            )
             # Ignore nodes that were not standbys when the primary last responded. Such
             # a node may be a restarted former primary, whose WAL may have diverged.
             replayed = [
                 at if followed else None
-                for at, followed in zip(replayed, self._followed, strict=True)
+                for at, followed in zip(replayed, self._was_standby, strict=True)
             ]
-            if wanted is not None:
-                wanted = max([wanted, *(at for at in replayed if at is not None)])
-        for number, at in enumerate(replayed):
-            good = at is not None and wanted is not None and at >= wanted
-            self._fresh_until[number] = now + FRESH_S if good else 0.0
+            if min_position is not None:
+                min_position = max(
+                    [min_position, *(at for at in replayed if at is not None)]
+                )
+        for number, position in enumerate(replayed):
+            is_caught_up = (
+                position is not None
+                and min_position is not None
+                and position >= min_position
+            )
+            self._fresh_until[number] = (
+                now + REPLICA_FRESHNESS_S if is_caught_up else 0.0
+            )
 
-    def _replicas_at(
-        self, wanted: int | None, replayed: list[int | None]
+    def _replicas_caught_up_to(
+        self, min_position: int | None, replayed: list[int | None]
     ) -> list[Database]:
-        """Return the replicas that have replayed the WAL up to the position `wanted`,
-        sorted by position, highest first.
+        """Return the replicas that have replayed the WAL up to the position
+        `min_position`, sorted by position, highest first.
         """
-        found = [
+        candidates = [
             (at, number)
             for number, at in enumerate(replayed)
-            if at is not None and wanted is not None and at >= wanted
+            if at is not None and min_position is not None and at >= min_position
         ]
-        return [self._replicas[number] for _, number in sorted(found, reverse=True)]
+        return [
+            self._replicas[number] for _, number in sorted(candidates, reverse=True)
+        ]
 
-    async def _position(self, database: Database, sql: str) -> Row | None:
-        began = time.monotonic()
+    async def _query_wal_position(self, database: Database, sql: str) -> Row | None:
+        started_s = time.monotonic()
         try:
             async with asyncio.timeout(CHECK_TIMEOUT_S):
-                with urgent():
+                with pool_priority():
                     row = await database.read_row(sql)
-            self._took_s[database].append(time.monotonic() - began)
+            self._latency_samples_s[database].append(time.monotonic() - started_s)
             return row
         except (DatabaseUnavailable, Overloaded, TimeoutError):
             return None

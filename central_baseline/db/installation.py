@@ -1,6 +1,6 @@
 """Installs the shop on a PostgreSQL server that may be shared with other applications.
 
-    installed = await install(Dsn.parse(url), ShopNames("candles"), passwords)
+    installed = await install(Dsn.parse(url), DatabaseNames("candles"), passwords)
 
 A shop consists of one database and two login roles. Each of the three gets an SQL
 COMMENT saying that chandlery created it. The installer first checks whether the three
@@ -24,38 +24,38 @@ import asyncpg
 
 from chandlery.central_baseline.db.database import (
     STATEMENT_FAILURES,
-    connected,
+    admin_connection,
     is_pooled,
     session_settings,
 )
 from chandlery.central_baseline.db.migrations import has_shop, migrate
-from chandlery.central_baseline.dsn import Dsn, ShopNames
+from chandlery.central_baseline.dsn import DatabaseNames, Dsn
 from chandlery.central_baseline.errors import RefusedError, StartError
-from chandlery.common.showing import shown_error
+from chandlery.common.showing import format_redacted_error
 
-OLDEST_VERSION = 14
+MIN_POSTGRES_VERSION = 14
 """Oldest supported major version of PostgreSQL. The schema uses SQL-standard function
 bodies, which version 14 introduced.
 """
-DURABLE = ("fsync", "full_page_writes", "synchronous_commit")
+DURABILITY_SETTINGS = ("fsync", "full_page_writes", "synchronous_commit")
 SCRAM_ITERATIONS = 1024
 
-_ANOTHER_NAME = "choose another name with --database-name"
-_ROLES = """
+_NAME_CONFLICT_HINT = "choose another name with --database-name"
+_ROLE_COMMENTS_SQL = """
 SELECT rolname, shobj_description(oid, 'pg_authid') FROM pg_roles WHERE rolname = $1
 """
-_DATABASES = """
+_DATABASE_COMMENTS_SQL = """
 SELECT datname, shobj_description(oid, 'pg_database') FROM pg_database
 WHERE datname = $1
 """
-_PRIVILEGES = """
+_PRIVILEGES_SQL = """
 SELECT rolsuper OR rolcreaterole AS "CREATEROLE", rolsuper OR rolcreatedb AS "CREATEDB"
 FROM pg_roles WHERE rolname = current_user
 """
 
 
 @dataclass(frozen=True)
-class ServerFacts:
+class PostgresServerInfo:
     """A PostgreSQL server's version and settings, as seen through one connection."""
 
     version: str
@@ -65,18 +65,18 @@ class ServerFacts:
 
 
 @dataclass(frozen=True)
-class Installation:
+class InstallResult:
     """The result of installing the shop: the number of migrations applied, and the
     PostgreSQL server's version and settings.
     """
 
     migrations: int
-    server: ServerFacts
+    server: PostgresServerInfo
 
 
 async def install(
-    admin: Dsn, names: ShopNames, passwords: Mapping[str, str]
-) -> Installation:
+    admin: Dsn, names: DatabaseNames, passwords: Mapping[str, str]
+) -> InstallResult:
     """Create or update the shop's database and roles.
 
     `passwords` maps each role name to its password. Raises RefusedError if the database
@@ -84,21 +84,22 @@ async def install(
     StartError if the role that the app servers use cannot log in.
     """
     if "target_session_attrs" not in admin.options:
-        admin = admin.replacing(target_session_attrs="read-write")
-    async with connected(admin) as connection:
+        admin = admin.with_options(target_session_attrs="read-write")
+    async with admin_connection(admin) as connection:
         # Do not check `synchronous_commit` here, because PostgreSQL can override this
         # setting per role and per database. The setting is checked below, after logging
         # in with the app servers' role.
         await inspect_server(connection, required=("fsync", "full_page_writes"))
         await _Installer(connection, admin, names, passwords).run()
-    applied = await migrate(admin.replacing(dbname=names.database).url, names=names)
-    web = names.login(admin, names.web, passwords[names.web])
+    applied = await migrate(admin.with_options(dbname=names.database).url, names=names)
+    web = names.login_dsn(admin, names.web_role, passwords[names.web_role])
     try:
-        async with connected(web) as connection:
-            return Installation(applied, await inspect_server(connection))
+        async with admin_connection(web) as connection:
+            return InstallResult(applied, await inspect_server(connection))
     except STATEMENT_FAILURES as error:
         raise StartError(
-            f"the server refuses the shop's role {names.web}: {shown_error(error)}. "
+            f"the server refuses the shop's role {names.web_role}: "
+            f"{format_redacted_error(error)}. "
             "The server and any connection pooler must admit this role to the "
             f"database {names.database}. Its password is in secrets.json, under the "
             "key 'shop'"
@@ -106,29 +107,30 @@ async def install(
 
 
 async def inspect_server(
-    connection: asyncpg.Connection, required: tuple[str, ...] = DURABLE
-) -> ServerFacts:
+    connection: asyncpg.Connection, required: tuple[str, ...] = DURABILITY_SETTINGS
+) -> PostgresServerInfo:
     """Return the server's version and durability settings.
 
     Raises RefusedError if the server is too old or a `required` setting is off.
     """
     number = int(await connection.fetchval("SHOW server_version_num"))
     version = f"{number // 10000}.{number % 10000}"
-    if number // 10000 < OLDEST_VERSION:
+    if number // 10000 < MIN_POSTGRES_VERSION:
         raise RefusedError(
             f"the server runs PostgreSQL version {version}; the shop needs "
-            f"SQL-standard function bodies, which version {OLDEST_VERSION} introduced"
+            f"SQL-standard function bodies, which version {MIN_POSTGRES_VERSION} "
+            "introduced"
         )
     settings = {
         name: await connection.fetchval(f"SHOW {name}")
-        for name in (*DURABLE, "synchronous_standby_names")
+        for name in (*DURABILITY_SETTINGS, "synchronous_standby_names")
     }
     if unsafe := [name for name in required if settings[name] == "off"]:
         raise RefusedError(
             f"the shop's connections have {' and '.join(unsafe)} off, so a crash could "
             "lose acknowledged orders; switch it on"
         )
-    return ServerFacts(version, settings, await is_pooled(connection))
+    return PostgresServerInfo(version, settings, await is_pooled(connection))
 
 
 class _Installer:
@@ -138,29 +140,31 @@ class _Installer:
         self,
         connection: asyncpg.Connection,
         admin: Dsn,
-        names: ShopNames,
+        names: DatabaseNames,
         passwords: Mapping[str, str],
     ) -> None:
         self._connection = connection
-        self._admin = admin
+        self._admin_dsn = admin
         self._names = names
         self._passwords = passwords
-        self._mark = f"Created by chandlery for the shop {names.database}"
+        self._ownership_comment = f"Created by chandlery for the shop {names.database}"
 
     async def run(self) -> None:
         names = self._names
-        database = await self._comments(_DATABASES, names.database)
-        roles = await self._comments(_ROLES, *names.roles)
-        await self._refuse_foreign(database, roles)
+        database = await self._read_comments(_DATABASE_COMMENTS_SQL, names.database)
+        roles = await self._read_comments(_ROLE_COMMENTS_SQL, *names.roles)
+        await self._reject_foreign_objects(database, roles)
         missing = [role for role in names.roles if role not in roles]
-        await self._require({"CREATEROLE": bool(missing), "CREATEDB": not database})
-        marked = [role for role in roles if roles[role] == self._mark]
-        if names.web in roles and not (database and await self._can_log_in()):
+        await self._require_privileges(
+            {"CREATEROLE": bool(missing), "CREATEDB": not database}
+        )
+        marked = [role for role in roles if roles[role] == self._ownership_comment]
+        if names.web_role in roles and not (database and await self._can_log_in()):
             await self._renew_passwords(marked)
         async with self._connection.transaction():
             for role in missing:
                 await self._set_password("CREATE", role)
-                await self._put_mark("ROLE", role)
+                await self._set_ownership_comment("ROLE", role)
         if not database:
             # Use template0, because template1 may contain the user's own objects or
             # have another encoding.
@@ -168,57 +172,59 @@ class _Installer:
                 f'CREATE DATABASE "{names.database}" TEMPLATE template0 '
                 "ENCODING 'UTF8' LC_COLLATE 'C' LC_CTYPE 'C'"
             )
-            await self._put_mark("DATABASE", names.database)
-        if names.web in missing or (names.web in marked and not database):
+            await self._set_ownership_comment("DATABASE", names.database)
+        if names.web_role in missing or (names.web_role in marked and not database):
             await self._store_session_settings()
 
-    async def _comments(self, query: str, *names: str) -> dict[str, str | None]:
+    async def _read_comments(self, query: str, *names: str) -> dict[str, str | None]:
         """Return the COMMENT of each named object that exists."""
         rows = [await self._connection.fetchrow(query, name) for name in names]
         return {row[0]: row[1] for row in rows if row is not None}
 
-    async def _refuse_foreign(
+    async def _reject_foreign_objects(
         self, database: Mapping[str, str | None], roles: Mapping[str, str | None]
     ) -> None:
         foreign = [
             f"a {kind} named {name}"
             for kind, comments in (("database", database), ("role", roles))
             for name, comment in comments.items()
-            if comment != self._mark
+            if comment != self._ownership_comment
         ]
         # chandlery marks its database and roles with an SQL COMMENT. An unmarked
         # database or role may still belong to the shop: earlier releases wrote no
         # COMMENT, and restoring a dump can lose it. So look for the shop's tables
         # before refusing to install.
-        if foreign and not (database and await self._holds_a_shop()):
+        if foreign and not (database and await self._has_shop_tables()):
             raise RefusedError(
                 f"the server already has {' and '.join(foreign)}, which the shop did "
-                f"not create; nothing was changed: {_ANOTHER_NAME}"
+                f"not create; nothing was changed: {_NAME_CONFLICT_HINT}"
             )
 
-    async def _holds_a_shop(self) -> bool:
+    async def _has_shop_tables(self) -> bool:
         """Return True if the shop's tables exist and its roles can use them."""
         try:
-            async with connected(
-                self._admin.replacing(dbname=self._names.database)
+            async with admin_connection(
+                self._admin_dsn.with_options(dbname=self._names.database)
             ) as connection:
                 return await has_shop(connection, self._names)
         except asyncpg.InsufficientPrivilegeError:
             return False
 
-    async def _require(self, needed: Mapping[str, bool]) -> None:
-        held = await self._connection.fetchrow(_PRIVILEGES)
-        if lacking := [name for name in needed if needed[name] and not held[name]]:
+    async def _require_privileges(self, needed: Mapping[str, bool]) -> None:
+        privileges = await self._connection.fetchrow(_PRIVILEGES_SQL)
+        if missing := [
+            name for name in needed if needed[name] and not privileges[name]
+        ]:
             raise RefusedError(
-                f"the user of --database-dsn lacks {' and '.join(lacking)}, which is "
+                f"the user of --database-dsn lacks {' and '.join(missing)}, which is "
                 "needed to create the shop's own database and roles"
             )
 
     async def _can_log_in(self) -> bool:
-        web = self._names.web
+        web = self._names.web_role
         try:
-            async with connected(
-                self._names.login(self._admin, web, self._passwords[web])
+            async with admin_connection(
+                self._names.login_dsn(self._admin_dsn, web, self._passwords[web])
             ):
                 return True
         except STATEMENT_FAILURES:
@@ -235,12 +241,12 @@ class _Installer:
         """
         names = self._names
         if await self._connection.fetchval(
-            "SELECT count(*) FROM pg_stat_activity WHERE usename = $1", names.web
+            "SELECT count(*) FROM pg_stat_activity WHERE usename = $1", names.web_role
         ):
             raise RefusedError(
                 f"the shop {names.database} on this server is in use with other "
                 "passwords; nothing was changed. To continue it here, stop it first. "
-                f"For a second shop, {_ANOTHER_NAME}"
+                f"For a second shop, {_NAME_CONFLICT_HINT}"
             )
         for role in marked:
             await self._set_password("ALTER", role)
@@ -251,9 +257,9 @@ class _Installer:
             f"{verb} ROLE \"{role}\" LOGIN PASSWORD '{verifier}'"
         )
 
-    async def _put_mark(self, kind: str, name: str) -> None:
+    async def _set_ownership_comment(self, kind: str, name: str) -> None:
         await self._connection.execute(
-            f"COMMENT ON {kind} \"{name}\" IS '{self._mark}'"
+            f"COMMENT ON {kind} \"{name}\" IS '{self._ownership_comment}'"
         )
 
     async def _store_session_settings(self) -> None:
@@ -266,7 +272,7 @@ class _Installer:
         names = self._names
         for name, value in session_settings().items():
             await self._connection.execute(
-                f'ALTER ROLE "{names.web}" IN DATABASE "{names.database}" '
+                f'ALTER ROLE "{names.web_role}" IN DATABASE "{names.database}" '
                 f"SET {name} = '{value}'"
             )
 

@@ -16,20 +16,20 @@ from importlib.resources import files
 import asyncpg
 
 from chandlery.central_baseline.db.database import (
+    DatabaseReader,
     DatabaseUnavailable,
     Overloaded,
-    Readable,
-    connected,
+    admin_connection,
 )
-from chandlery.central_baseline.dsn import DEFAULT_NAMES, Dsn, ShopNames
+from chandlery.central_baseline.dsn import DEFAULT_DATABASE_NAMES, DatabaseNames, Dsn
 from chandlery.central_baseline.errors import RefusedError
 from chandlery.shop_contract.rules import Catalogue, default_catalogue
 
 # This lock id is "candle" in ASCII. The lock is held while migrating.
-ADVISORY_LOCK = 0x63616E646C65
-FILE_NAME = re.compile(r"(\d{4})_\w+\.sql")
+ADVISORY_LOCK_ID = 0x63616E646C65
+MIGRATION_FILE_PATTERN = re.compile(r"(\d{4})_\w+\.sql")
 
-_RECORDS = """
+_CREATE_VERSIONS_TABLE_SQL = """
 CREATE TABLE IF NOT EXISTS schema_versions (
     version    integer PRIMARY KEY,
     name       text NOT NULL,
@@ -40,7 +40,7 @@ CREATE TABLE IF NOT EXISTS schema_versions (
 # Privileges of the shop's two PostgreSQL roles. The app servers' role may read and
 # write rows, but may not alter tables. The auditor role may only read. Every object is
 # listed by name, because the database may also contain the user's own tables.
-_GRANTS = """
+_GRANTS_SQL = """
 GRANT USAGE ON SCHEMA public TO "{web}", "{auditor}";
 GRANT SELECT, INSERT, UPDATE
     ON shop_state, options, skus, accounts, sessions, orders, events, withdrawals
@@ -86,30 +86,32 @@ class Migration:
 
 def known_migrations() -> list[Migration]:
     """Return the migrations in schema/, sorted by version."""
-    found = []
+    migrations = []
     for entry in files("chandlery.central_baseline.db").joinpath("schema").iterdir():
-        match = FILE_NAME.fullmatch(entry.name)
+        match = MIGRATION_FILE_PATTERN.fullmatch(entry.name)
         if match is not None:
-            found.append(Migration(int(match[1]), entry.name, entry.read_text()))
-    return sorted(found, key=lambda migration: migration.version)
+            migrations.append(Migration(int(match[1]), entry.name, entry.read_text()))
+    return sorted(migrations, key=lambda migration: migration.version)
 
 
 async def migrate(
-    dsn: str, catalogue: Catalogue | None = None, names: ShopNames = DEFAULT_NAMES
+    dsn: str,
+    catalogue: Catalogue | None = None,
+    names: DatabaseNames = DEFAULT_DATABASE_NAMES,
 ) -> int:
     """Apply the missing migrations as the schema's owner, and return their number.
 
     A new shop starts with `catalogue`, or with the default catalogue if that is None.
     """
     async with (
-        connected(Dsn.parse(dsn)) as connection,
+        admin_connection(Dsn.parse(dsn)) as connection,
         connection.transaction(isolation="read_committed"),
     ):
         await connection.execute("SET LOCAL search_path = public")
-        await connection.execute("SELECT pg_advisory_xact_lock($1)", ADVISORY_LOCK)
-        await connection.execute(_RECORDS)
+        await connection.execute("SELECT pg_advisory_xact_lock($1)", ADVISORY_LOCK_ID)
+        await connection.execute(_CREATE_VERSIONS_TABLE_SQL)
         applied = await connection.fetch("SELECT * FROM schema_versions")
-        missing = plan(known_migrations(), applied)
+        missing = pending_migrations(known_migrations(), applied)
         major_version = connection.get_server_version().major
         for migration in missing:
             await connection.execute(migration.sql_for(major_version))
@@ -120,12 +122,14 @@ async def migrate(
                 migration.name,
                 migration.sha256,
             )
-        await connection.execute(_GRANTS.format(web=names.web, auditor=names.auditor))
-        await _open_shop(connection, catalogue or default_catalogue())
+        await connection.execute(
+            _GRANTS_SQL.format(web=names.web_role, auditor=names.auditor_role)
+        )
+        await _seed_catalogue(connection, catalogue or default_catalogue())
     return len(missing)
 
 
-async def has_shop(connection: asyncpg.Connection, names: ShopNames) -> bool:
+async def has_shop(connection: asyncpg.Connection, names: DatabaseNames) -> bool:
     """Return True if any release of chandlery has installed a shop in this database.
 
     Return False if one of the shop's PostgreSQL roles exists but lacks permission to
@@ -146,10 +150,10 @@ async def has_shop(connection: asyncpg.Connection, names: ShopNames) -> bool:
 
 
 # These errors mean that the shop has not been installed yet.
-_NOT_YET = (asyncpg.UndefinedTableError, asyncpg.InvalidCatalogNameError)
+_SCHEMA_MISSING_ERRORS = (asyncpg.UndefinedTableError, asyncpg.InvalidCatalogNameError)
 
 
-async def is_behind(database: Readable) -> bool:
+async def has_pending_migrations(database: DatabaseReader) -> bool:
     """Return True if the database lacks migrations that this program needs.
 
     Return False if the database is unreachable.
@@ -159,11 +163,11 @@ async def is_behind(database: Readable) -> bool:
             "SELECT max(version) AS newest FROM schema_versions"
         )
     except (DatabaseUnavailable, Overloaded) as error:
-        return isinstance(error.__cause__, _NOT_YET)
+        return isinstance(error.__cause__, _SCHEMA_MISSING_ERRORS)
     return (row["newest"] or 0) < known_migrations()[-1].version
 
 
-def plan(
+def pending_migrations(
     known: Sequence[Migration], applied: Sequence[asyncpg.Record]
 ) -> list[Migration]:
     """Return the migrations that have not been applied yet.
@@ -186,13 +190,13 @@ def plan(
     return list(files_by_version.values())
 
 
-async def _open_shop(connection: asyncpg.Connection, catalogue: Catalogue) -> None:
+async def _seed_catalogue(connection: asyncpg.Connection, catalogue: Catalogue) -> None:
     """Insert the initial catalogue, unless the shop already has one."""
-    opened = await connection.execute(
+    insert_status = await connection.execute(
         "INSERT INTO shop_state (catalogue_version) VALUES ($1) ON CONFLICT DO NOTHING",
         catalogue.version,
     )
-    if not opened.endswith("1"):
+    if not insert_status.endswith("1"):
         return
     names = {
         "shape": catalogue.shapes,

@@ -1,6 +1,6 @@
 """SQL for placing, updating and auditing orders, with optimistic concurrency control.
 
-The caller first reads the relevant data: a `Snapshot` for a new order, or a
+The caller first reads the relevant data: a `PurchaseSnapshot` for a new order, or a
 `StoredOrder` for an existing one. It then applies the shop's business rules in Python,
 without holding a lock. The statement that writes the result checks that the data has
 not changed since it was read, and fails if it has.
@@ -10,29 +10,32 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from chandlery.central_baseline.db.catalogue import catalogue_of, key_of
+from chandlery.central_baseline.db.catalogue import (
+    catalogue_from_row,
+    design_primary_key,
+)
 from chandlery.central_baseline.db.database import (
     Database,
+    DatabaseReader,
     DatabaseUnavailable,
     Overloaded,
-    Readable,
     Row,
-    one_at_a_time,
+    lock_timeout_as_in_progress,
 )
 from chandlery.shop_contract.rules import (
     Action,
     Design,
-    Moved,
     Order,
     OrderRequest,
-    Placed,
-    Premises,
+    PlacedOrder,
+    PurchaseContext,
     Sku,
     Status,
+    TransitionResult,
 )
-from chandlery.shop_contract.rules.orders import FINAL
+from chandlery.shop_contract.rules.orders import FINAL_STATUSES
 
-_SNAPSHOT = """
+_PURCHASE_SNAPSHOT_SQL = """
 SELECT s.catalogue_version, s.paused, k.price, k.stock,
     EXISTS (SELECT FROM orders WHERE account_id = $1 AND reference = $2) AS placed,
     EXISTS (SELECT FROM accounts WHERE id = $1 AND delivery IS NOT NULL) AS profile,
@@ -42,44 +45,48 @@ SELECT s.catalogue_version, s.paused, k.price, k.stock,
 FROM shop_state s
 LEFT JOIN skus k ON k.shape = $3 AND k.size = $4 AND k.scent = $5
 """
-_PLACE = "SELECT * FROM place_order($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)"
-_PLACE_TOGETHER = (
+_PLACE_ORDER_SQL = (
+    "SELECT * FROM place_order($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)"
+)
+_PLACE_ORDERS_SQL = (
     "SELECT * FROM place_orders($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)"
 )
-_MOVE = "SELECT * FROM move_order($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12)"
-_ONE = "SELECT * FROM orders WHERE id = $1"
-_BY_ID = "SELECT *, shop_now() AS now_s FROM orders WHERE id = $1"
-_STEPS = (
+_TRANSITION_ORDER_SQL = (
+    "SELECT * FROM move_order($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12)"
+)
+_ORDER_BY_ID_SQL = "SELECT * FROM orders WHERE id = $1"
+_ORDER_WITH_TIME_SQL = "SELECT *, shop_now() AS now_s FROM orders WHERE id = $1"
+_STATUS_HISTORY_SQL = (
     "SELECT status, min(at_s) AS at_s FROM events WHERE order_id = $1 "
     "GROUP BY status ORDER BY min(id)"
 )
-_DELIVERY_OF = (
+_DELIVERY_ADDRESS_SQL = (
     "SELECT coalesce(o.delivery, a.delivery) AS delivery FROM orders o "
     "JOIN accounts a ON a.id = o.account_id WHERE o.id = $1"
 )
-_SETTLED = "SELECT * FROM settled_orders($1, $2)"
-_CLOSE = "SELECT * FROM close_reference($1, $2)"
-REPLAY = "SELECT * FROM replay_orders($1, $2)"
+_SETTLED_ORDERS_SQL = "SELECT * FROM settled_orders($1, $2)"
+_CLOSE_REFERENCE_SQL = "SELECT * FROM close_reference($1, $2)"
+REPLAY_ORDERS_SQL = "SELECT * FROM replay_orders($1, $2)"
 # This query reads one order. FOR UPDATE makes the query wait until any concurrent
 # update of the order has finished. The row lock also makes the query a write
 # transaction.
-_BY_ID_SETTLED = f"{_BY_ID} FOR UPDATE"
-_PAGE_OF_ACCOUNT = (
+_ORDER_FOR_UPDATE_SQL = f"{_ORDER_WITH_TIME_SQL} FOR UPDATE"
+_ACCOUNT_PAGE_SQL = (
     "SELECT * FROM orders WHERE account_id = $1 AND id > $2 ORDER BY id LIMIT $3"
 )
-_PAGE_BACKWARDS = (
+_ACCOUNT_PAGE_DESC_SQL = (
     "SELECT * FROM orders WHERE account_id = $1 AND id < $2 ORDER BY id DESC LIMIT $3"
 )
-_PAGE_OF_FINISHED = (
+_FINISHED_PAGE_SQL = (
     "SELECT * FROM orders WHERE status = ANY($1) AND id < $2 ORDER BY id DESC LIMIT $3"
 )
-_PAGE_OF_STATUS = (
+_STATUS_PAGE_SQL = (
     "SELECT * FROM orders WHERE status = $1 AND id > $2 ORDER BY id LIMIT $3"
 )
 
 
 @dataclass(frozen=True)
-class Snapshot:
+class PurchaseSnapshot:
     """The database state needed to validate one purchase, such as the candle's price
     and stock. All values are read at the same point in time.
     """
@@ -116,64 +123,65 @@ class Purchase:
     """
 
     account_id: int
-    placed: Placed
+    placed: PlacedOrder
     delivery: bytes | None
 
     @property
-    def key(self) -> tuple[int, bytes]:
+    def idempotency_key(self) -> tuple[int, bytes]:
         """The buyer's account id and the order's idempotency key (`reference`), which
         together identify the order.
         """
         return self.account_id, self.placed.order.reference
 
 
-async def snapshot(
-    database: Readable, account_id: int, reference: bytes, design: Design
-) -> Snapshot:
+async def read_purchase_snapshot(
+    database: DatabaseReader, account_id: int, reference: bytes, design: Design
+) -> PurchaseSnapshot:
     """Read the data needed to validate a purchase, from a single database snapshot."""
-    key = key_of(design)
-    row = (await database.read(_SNAPSHOT, account_id, reference, *key))[0]
+    key = design_primary_key(design)
+    row = (await database.read(_PURCHASE_SNAPSHOT_SQL, account_id, reference, *key))[0]
     sku = Sku(design, row["price"] or 0, row["stock"] or 0) if row["known"] else None
-    return Snapshot(
+    return PurchaseSnapshot(
         row["catalogue_version"], row["paused"], row["placed"], row["profile"], sku
     )
 
 
-async def place(database: Database, purchase: Purchase) -> StoredOrder:
+async def insert_purchase(database: Database, purchase: Purchase) -> StoredOrder:
     """Insert a purchase and return the new order. If the buyer already has an order
     with the same idempotency key (`reference`), return that order instead.
     """
-    rows = await database.write(_PLACE, *_values_of(purchase))
-    return stored_order(rows[0])
+    rows = await database.write(_PLACE_ORDER_SQL, *_place_order_arguments(purchase))
+    return order_from_row(rows[0])
 
 
-async def place_together(
+async def insert_purchases(
     database: Database, purchases: Sequence[Purchase]
 ) -> list[StoredOrder | None]:
     """Insert several purchases in one transaction, and return one order per purchase.
 
     A result is None if the purchase's idempotency key is already in use. The caller
-    must then submit that purchase separately, with the function `place`. If any
-    purchase is based on stale data, nothing is written and PremiseFailed is raised.
+    must then submit that purchase separately, with the function `insert_purchase`. If
+    any purchase is based on stale data, nothing is written and StaleReadError is
+    raised.
     """
     once: dict[tuple[int, bytes], Purchase] = {}
     for purchase in purchases:
         # Purchases with the same buyer and idempotency key are retries of one request,
         # so keep only the first.
-        once.setdefault(purchase.key, purchase)
-    columns = zip(*map(_values_of, once.values()), strict=True)
-    [row] = await database.write(_PLACE_TOGETHER, *columns)
+        once.setdefault(purchase.idempotency_key, purchase)
+    columns = zip(*map(_place_order_arguments, once.values()), strict=True)
+    [row] = await database.write(_PLACE_ORDERS_SQL, *columns)
     keys = zip(row["placed_buyers"] or (), row["placed_references"] or (), strict=True)
     ids = dict(zip(keys, row["placed_ids"] or (), strict=True))
     return [
-        _placed_now(purchase, ids.pop(purchase.key), row["now_s"])
-        if purchase.key in ids
+        _new_stored_order(purchase, ids.pop(purchase.idempotency_key), row["now_s"])
+        if purchase.idempotency_key in ids
         else None
         for purchase in purchases
     ]
 
 
-def _placed_now(purchase: Purchase, order_id: int, now_s: int) -> StoredOrder:
+def _new_stored_order(purchase: Purchase, order_id: int, now_s: int) -> StoredOrder:
     """Build a `StoredOrder` for a newly inserted purchase, without querying the
     database.
     """
@@ -195,7 +203,7 @@ def _placed_now(purchase: Purchase, order_id: int, now_s: int) -> StoredOrder:
     return StoredOrder(order_id, order, order.status, deadline_s, replays=0)
 
 
-def _values_of(purchase: Purchase) -> tuple[Any, ...]:
+def _place_order_arguments(purchase: Purchase) -> tuple[Any, ...]:
     """Return the arguments of the SQL function `place_order`."""
     order = purchase.placed.order
     return (
@@ -213,7 +221,7 @@ def _values_of(purchase: Purchase) -> tuple[Any, ...]:
     )
 
 
-async def replay(
+async def replay_purchase(
     database: Database, account_id: int, reference: bytes
 ) -> StoredOrder | None:
     """Return the existing order for a retried purchase, and increment the order's retry
@@ -223,11 +231,11 @@ async def replay(
     The increment is a write, so it waits for a durable commit. A retry is therefore
     acknowledged with the same durability guarantee as the original request.
     """
-    rows = await database.write(REPLAY, account_id, [reference])
-    return stored_order(rows[0]) if rows else None
+    rows = await database.write(REPLAY_ORDERS_SQL, account_id, [reference])
+    return order_from_row(rows[0]) if rows else None
 
 
-async def settled(
+async def read_settled_orders(
     database: Database, account_id: int, references: Sequence[bytes]
 ) -> list[StoredOrder]:
     """Return the buyer's orders that have the given idempotency keys (`references`).
@@ -235,12 +243,14 @@ async def settled(
     This function first waits until all in-progress purchases with these keys have
     finished. A missing order therefore cannot appear later, unless another request
     reaches the database. The returned orders are as durable as a newly placed order.
-    Raises StillUnderWay if the wait times out.
+    Raises StillInProgressError if the wait times out.
     """
-    return _all(await database.write(_SETTLED, account_id, references))
+    return _orders_from_rows(
+        await database.write(_SETTLED_ORDERS_SQL, account_id, references)
+    )
 
 
-async def close(
+async def close_reference(
     database: Database, account_id: int, reference: bytes
 ) -> list[StoredOrder]:
     """Return the buyer's order with the idempotency key `reference`, or block the key
@@ -249,49 +259,53 @@ async def close(
     This function first waits until any in-progress purchase with the key has finished.
     Blocking the key prevents a delayed request from creating an order later.
     """
-    return _all(await database.write(_CLOSE, account_id, reference))
+    return _orders_from_rows(
+        await database.write(_CLOSE_REFERENCE_SQL, account_id, reference)
+    )
 
 
-async def read_one(database: Readable, order_id: int) -> StoredOrder | None:
+async def read_order(database: DatabaseReader, order_id: int) -> StoredOrder | None:
     """Return the order with this id, or None."""
-    row = await database.read_row(_ONE, order_id)
-    return stored_order(row) if row else None
+    row = await database.read_row(_ORDER_BY_ID_SQL, order_id)
+    return order_from_row(row) if row else None
 
 
-async def by_id(database: Readable, order_id: int) -> tuple[StoredOrder, int] | None:
+async def read_order_with_time(
+    database: DatabaseReader, order_id: int
+) -> tuple[StoredOrder, int] | None:
     """Return an order and the database's current time, or None if it does not exist."""
-    row = await database.read_row(_BY_ID, order_id)
-    return (stored_order(row), row["now_s"]) if row else None
+    row = await database.read_row(_ORDER_WITH_TIME_SQL, order_id)
+    return (order_from_row(row), row["now_s"]) if row else None
 
 
-async def settled_by_id(
+async def read_order_for_update(
     database: Database, order_id: int
 ) -> tuple[StoredOrder, int] | None:
     """Wait for any concurrent update of an order to finish. Then return the order and
     the database's current time, or None if the order does not exist.
     """
-    with one_at_a_time():
-        rows = await database.write(_BY_ID_SETTLED, order_id)
-    return (stored_order(rows[0]), rows[0]["now_s"]) if rows else None
+    with lock_timeout_as_in_progress():
+        rows = await database.write(_ORDER_FOR_UPDATE_SQL, order_id)
+    return (order_from_row(rows[0]), rows[0]["now_s"]) if rows else None
 
 
-async def move(
+async def store_transition(
     database: Database,
     before: StoredOrder,
-    moved: Moved,
+    moved: TransitionResult,
     action: Action,
     actor_id: int,
     delivery: bytes | None = None,
 ) -> StoredOrder:
     """Store the result of an action on an order, such as paying or shipping it.
 
-    Raises PremiseFailed if another request has changed the order since it was read.
+    Raises StaleReadError if another request has changed the order since it was read.
     """
     after = moved.order
     escrow = after.total if action is Action.PAY else -(moved.refund + moved.proceeds)
-    with one_at_a_time():
+    with lock_timeout_as_in_progress():
         rows = await database.write(
-            _MOVE,
+            _TRANSITION_ORDER_SQL,
             before.id,
             actor_id,
             action.value,
@@ -305,63 +319,73 @@ async def move(
             moved.restock,
             delivery,
         )
-    return stored_order(rows[0])
+    return order_from_row(rows[0])
 
 
-async def delivery_of(database: Readable, order_id: int) -> bytes:
+async def read_delivery_address(database: DatabaseReader, order_id: int) -> bytes:
     """Return an order's encrypted delivery address.
 
     If the order has no address of its own, return the address in the buyer's profile.
     If the profile has none either, return empty bytes.
     """
-    rows = await database.read(_DELIVERY_OF, order_id)
+    rows = await database.read(_DELIVERY_ADDRESS_SQL, order_id)
     return rows[0]["delivery"] or b"" if rows else b""
 
 
-async def steps_of(database: Readable, order_id: int) -> list[tuple[str, int]]:
+async def read_status_history(
+    database: DatabaseReader, order_id: int
+) -> list[tuple[str, int]]:
     """Return an order's history as (status, time) pairs, oldest first.
 
     If the order was paid when it was placed, "placed" and "paid" have the same time.
     """
-    rows = await database.read(_STEPS, order_id)
+    rows = await database.read(_STATUS_HISTORY_SQL, order_id)
     steps = [(str(row["status"]), int(row["at_s"])) for row in rows]
     if steps and steps[0][0] != Status.PLACED.value:
         steps.insert(0, (Status.PLACED.value, steps[0][1]))
     return steps
 
 
-async def page_of_account(
-    database: Readable, account_id: int, after: int, limit: int
+async def read_account_page(
+    database: DatabaseReader, account_id: int, after: int, limit: int
 ) -> list[StoredOrder]:
     """Return a buyer's orders with ids above `after`, oldest first."""
-    return _all(await database.read(_PAGE_OF_ACCOUNT, account_id, after, limit))
+    return _orders_from_rows(
+        await database.read(_ACCOUNT_PAGE_SQL, account_id, after, limit)
+    )
 
 
-async def page_backwards(
-    database: Readable, account_id: int, before: int, limit: int
+async def read_account_page_desc(
+    database: DatabaseReader, account_id: int, before: int, limit: int
 ) -> list[StoredOrder]:
     """Return a buyer's orders with ids below `before`, newest first."""
-    return _all(await database.read(_PAGE_BACKWARDS, account_id, before, limit))
+    return _orders_from_rows(
+        await database.read(_ACCOUNT_PAGE_DESC_SQL, account_id, before, limit)
+    )
 
 
-async def page_of_status(
-    database: Readable, status: Status, after: int, limit: int
+async def read_status_page(
+    database: DatabaseReader, status: Status, after: int, limit: int
 ) -> list[StoredOrder]:
     """Return one page of the orders that have the given status, oldest first. The page
     starts at the first order id greater than `after`.
     """
-    return _all(await database.read(_PAGE_OF_STATUS, status.value, after, limit))
+    return _orders_from_rows(
+        await database.read(_STATUS_PAGE_SQL, status.value, after, limit)
+    )
 
 
-async def page_of_finished(
-    database: Readable, before: int, limit: int
+async def read_finished_page(
+    database: DatabaseReader, before: int, limit: int
 ) -> list[StoredOrder]:
     """Finished orders of all buyers with ids below `before`, newest first."""
-    statuses = [status.value for status in FINAL]
-    return _all(await database.read(_PAGE_OF_FINISHED, statuses, before, limit))
+    statuses = [status.value for status in FINAL_STATUSES]
+    return _orders_from_rows(
+        await database.read(_FINISHED_PAGE_SQL, statuses, before, limit)
+    )
 
 
-def stored_order(row: Row) -> StoredOrder:
+def order_from_row(row: Row) -> StoredOrder:
     """Convert a row of the `orders` table to a StoredOrder."""
     order = Order(
         buyer=str(row["account_id"]),
@@ -383,12 +407,12 @@ def stored_order(row: Row) -> StoredOrder:
     )
 
 
-def _all(rows: Sequence[Row]) -> list[StoredOrder]:
-    return [stored_order(row) for row in rows]
+def _orders_from_rows(rows: Sequence[Row]) -> list[StoredOrder]:
+    return [order_from_row(row) for row in rows]
 
 
 # This is a single statement so that all values come from one snapshot.
-_PREMISES = """
+_BATCH_CONTEXT_SQL = """
 SELECT catalogue_version, paused,
     EXISTS (SELECT FROM accounts WHERE id = $1 AND delivery IS NOT NULL) AS profile,
     ARRAY(SELECT reference FROM orders
@@ -400,29 +424,29 @@ SELECT catalogue_version, paused,
     ) AS skus
 FROM shop_state
 """
-_PLACE_BATCH = "SELECT * FROM place_batch($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)"
+_PLACE_BATCH_SQL = "SELECT * FROM place_batch($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)"
 
 
-async def batch_premises(
+async def read_batch_context(
     database: Database, account_id: int, requests: Sequence[OrderRequest]
-) -> Premises:
+) -> PurchaseContext:
     """Read the data needed to validate a batch of purchases, from a single database
     snapshot.
     """
     designs = [request.design for request in requests]
-    keys = [key_of(design) for design in designs]
+    keys = [design_primary_key(design) for design in designs]
     rows = await database.read(
-        _PREMISES,
+        _BATCH_CONTEXT_SQL,
         account_id,
         [request.reference for request in requests],
         *([key[axis] for key in keys] for axis in range(3)),
     )
-    shown = catalogue_of(rows[0])
-    return Premises(
-        shown.version,
+    catalogue = catalogue_from_row(rows[0])
+    return PurchaseContext(
+        catalogue.version,
         rows[0]["paused"],
         rows[0]["profile"],
-        {design: shown.sku(design) for design in designs},
+        {design: catalogue.sku(design) for design in designs},
         frozenset(rows[0]["taken"]),
     )
 
@@ -430,19 +454,19 @@ async def batch_premises(
 async def place_batch(
     database: Database,
     account_id: int,
-    bought: Sequence[Placed],
+    bought: Sequence[PlacedOrder],
     envelopes: Sequence[bytes | None],
 ) -> list[StoredOrder]:
     """Insert a batch of purchases that has passed the business rules.
 
     The purchases' timestamps are relative, and the database adds the current time to
     them. If every purchase in the batch already has an order with the same idempotency
-    key, return the existing orders instead. Raises PremiseFailed if the batch is based
+    key, return the existing orders instead. Raises StaleReadError if the batch is based
     on stale data.
     """
     orders = [placed.order for placed in bought]
     rows = await database.write(
-        _PLACE_BATCH,
+        _PLACE_BATCH_SQL,
         account_id,
         [order.reference for order in orders],
         [order.design.shape for order in orders],
@@ -454,7 +478,7 @@ async def place_batch(
         envelopes,
         orders[0].deadline_s,
     )
-    return [stored_order(row) for row in rows]
+    return [order_from_row(row) for row in rows]
 
 
 async def replay_batch(
@@ -463,12 +487,12 @@ async def replay_batch(
     """Return the existing orders for a retried batch of purchases, and increment their
     retry counts. `references` holds the purchases' idempotency keys.
     """
-    rows = await database.write(REPLAY, account_id, references)
-    return [stored_order(row) for row in rows]
+    rows = await database.write(REPLAY_ORDERS_SQL, account_id, references)
+    return [order_from_row(row) for row in rows]
 
 
 # The subqueries of one statement share a snapshot, so all sums are consistent.
-_LEDGER = """
+_LEDGER_SQL = """
 SELECT
     (SELECT coalesce(sum(escrow_change), 0) FROM events WHERE escrow_change > 0)
         AS received,
@@ -488,7 +512,7 @@ SELECT
 # This query computes a checksum of the `orders` table, for comparing database nodes.
 # Nodes at the same WAL position must return the same checksum. It is a sum of row
 # hashes, which needs no sorting and little memory.
-_COPY = """
+_NODE_DIGEST_SQL = """
 SELECT
     CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn()
         ELSE pg_current_wal_lsn() END AS position,
@@ -498,12 +522,12 @@ SELECT
 """
 
 
-async def read_copy(database: Database) -> dict[str, object] | None:
+async def read_node_digest(database: Database) -> dict[str, object] | None:
     """Return one node's WAL position and the count and digest of its orders, or None if
     the node does not respond.
     """
     try:
-        row = (await database.scan(_COPY))[0]
+        row = (await database.read_slow_query(_NODE_DIGEST_SQL))[0]
     except (DatabaseUnavailable, Overloaded):
         return None
     return {
@@ -513,14 +537,14 @@ async def read_copy(database: Database) -> dict[str, object] | None:
     }
 
 
-async def page_of_orders(
+async def read_orders_page(
     database: Database, after: int, limit: int
 ) -> list[StoredOrder]:
     """Return all buyers' orders with ids above `after`, sorted by id."""
     rows = await database.read(
         "SELECT * FROM orders WHERE id > $1 ORDER BY id LIMIT $2", after, limit
     )
-    return [stored_order(row) for row in rows]
+    return [order_from_row(row) for row in rows]
 
 
 async def read_ledger(database: Database) -> dict[str, object]:
@@ -529,7 +553,7 @@ async def read_ledger(database: Database) -> dict[str, object]:
     The result's key `conserved` is True if two checks pass. The money received must
     equal the sum of the other three totals. The escrow total must match the event log.
     """
-    row = (await database.read(_LEDGER))[0]
+    row = (await database.read(_LEDGER_SQL))[0]
     counts = dict(entry.split(":") for entry in row["orders"])
     amounts = ("received", "escrow", "owed", "paid_out")
     adds_up = row["received"] == row["escrow"] + row["owed"] + row["paid_out"]

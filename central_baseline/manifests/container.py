@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from chandlery.central_baseline.addresses import PROBE_TIMEOUT_S, http_status
-from chandlery.common.documents import Unreadable, read_json
+from chandlery.common.documents import UnreadableInputError, read_json
 
 if TYPE_CHECKING:
     from chandlery.central_baseline.servers.postgres import PostgresServer
@@ -38,11 +38,11 @@ def main(path: Path) -> int:
     settings file at `path` contains.
     """
     try:
-        known = read_json(path)
-        if "dsn" in known:
-            return create_database(known)
-        command = asyncio.run(prepare(server_from(path)))
-    except Unreadable as error:
+        config = read_json(path)
+        if "dsn" in config:
+            return create_database(config)
+        command = asyncio.run(prepare_data_directory(load_postgres_server(path)))
+    except UnreadableInputError as error:
         sys.exit(f"database: {error}")
     except (LookupError, TypeError) as error:
         sys.exit(f"database: {path} has missing or invalid settings: {error}")
@@ -50,27 +50,27 @@ def main(path: Path) -> int:
     os.execvpe(argv[0], argv, {**os.environ, **command.env})
 
 
-def server_from(path: Path) -> "PostgresServer":
+def load_postgres_server(path: Path) -> "PostgresServer":
     """Build the PostgreSQL server that a settings file describes."""
-    from chandlery.central_baseline.config import Passwords
+    from chandlery.central_baseline.config import DatabasePasswords
     from chandlery.central_baseline.rungs import DatabaseSize
     from chandlery.central_baseline.servers.postgres import (
-        PostgresPlace,
+        PostgresLocation,
         PostgresServer,
     )
 
-    known, log = read_json(path), Path("/dev/stdout")
-    folder, host, port = Path(known["folder"]), known["listen"], known["port"]
-    place = PostgresPlace(folder, log, host, port, clients="all")
-    size = DatabaseSize(**known["size"])
-    return PostgresServer(place, Passwords(**known["passwords"]), size)
+    config, log = read_json(path), Path("/dev/stdout")
+    folder, host, port = Path(config["folder"]), config["listen"], config["port"]
+    location = PostgresLocation(folder, log, host, port, clients="all")
+    size = DatabaseSize(**config["size"])
+    return PostgresServer(location, DatabasePasswords(**config["passwords"]), size)
 
 
-async def prepare(server: "PostgresServer") -> "Command":
+async def prepare_data_directory(server: "PostgresServer") -> "Command":
     """Prepare the data directory, and return the command that starts PostgreSQL."""
-    from chandlery.common.processes.children import Processes
+    from chandlery.common.processes.children import ProcessManager
 
-    with Processes() as processes:
+    with ProcessManager() as processes:
         await server.prepare(processes.run)
     return server.command()
 
@@ -80,30 +80,32 @@ def create_database(known: dict[str, Any]) -> int:
 
     `known` is the parsed JSON settings file.
     """
-    from chandlery.central_baseline.addresses import shop_names
-    from chandlery.central_baseline.composition.databases import make_ready
-    from chandlery.central_baseline.config import Passwords
+    from chandlery.central_baseline.addresses import parse_shop_names
+    from chandlery.central_baseline.composition.databases import (
+        install_when_primary_ready,
+    )
+    from chandlery.central_baseline.config import DatabasePasswords
     from chandlery.central_baseline.db.database import STATEMENT_FAILURES
     from chandlery.central_baseline.errors import CentralError
-    from chandlery.common.showing import shown_error
+    from chandlery.common.showing import format_redacted_error
 
-    dsn, passwords = known["dsn"], Passwords(**known["passwords"])
+    dsn, passwords = known["dsn"], DatabasePasswords(**known["passwords"])
     try:
-        names = shop_names(known.get("name"), dsn)
-        applied = asyncio.run(make_ready(dsn, passwords, names=names))
+        names = parse_shop_names(known.get("name"), dsn)
+        applied = asyncio.run(install_when_primary_ready(dsn, passwords, names=names))
         if "patroni" in known:
-            update_cluster(**known["patroni"])
+            update_cluster_settings(**known["patroni"])
     except CentralError as error:
         print(f"setup: {error}", file=sys.stderr)
         return error.exit_code
     except STATEMENT_FAILURES as error:
-        print(f"setup: {shown_error(error)}", file=sys.stderr)
+        print(f"setup: {format_redacted_error(error)}", file=sys.stderr)
         return 1
     print(f"the shop's database is ready ({applied} migrations applied)")
     return 0
 
 
-def update_cluster(
+def update_cluster_settings(
     nodes: list[tuple[str, int]], token: str, settings: dict[str, Any]
 ) -> None:
     """Store Patroni's settings through the first node that responds. Raises OSError."""
@@ -118,7 +120,7 @@ def update_cluster(
     raise OSError(f"no node stored Patroni's settings ({'; '.join(problems)})")
 
 
-def works(kind: str, host: str, port: int, subject: str = "") -> bool:
+def run_health_check(kind: str, host: str, port: int, subject: str = "") -> bool:
     """Run one health check, and return True if it succeeds."""
     if kind == "http":
         return asyncio.run(http_status(host, port, subject)) == 200
@@ -137,4 +139,4 @@ if __name__ == "__main__":
     if len(sys.argv) == 2:
         sys.exit(main(Path(sys.argv[1])))
     kind, host, port, *rest = sys.argv[1:]
-    sys.exit(0 if works(kind, host, int(port), *rest) else 1)
+    sys.exit(0 if run_health_check(kind, host, int(port), *rest) else 1)

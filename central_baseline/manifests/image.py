@@ -5,9 +5,9 @@ same versions. HAProxy and nginx come from Debian. PostgreSQL and Valkey come fr
 wheels, because Debian 12 has no Valkey, and its PostgreSQL 15 cannot open the volumes
 of existing shops.
 
-`python -m chandlery.central_baseline.manifests.image PROGRAMS FOLDERS` runs during the
-image build and links the server programs into PATH. Without arguments, it prints the
-licences of the installed packages in the table format of docs/licences.md.
+`python -m chandlery.central_baseline.manifests.image_tag PROGRAMS FOLDERS` runs during
+the image build and links the server programs into PATH. Without arguments, it prints
+the licences of the installed packages in the table format of docs/licences.md.
 """
 
 import sys
@@ -20,7 +20,7 @@ from chandlery.central_baseline.servers.binaries import (
     NGINX,
     POSTGRES,
     VALKEY,
-    find,
+    find_executable,
 )
 
 # Containers run under this unprivileged uid, because PostgreSQL refuses to run as root.
@@ -28,12 +28,12 @@ from chandlery.central_baseline.servers.binaries import (
 USER = 65532
 
 
-def image() -> str:
+def image_tag() -> str:
     """Return the image's name and version tag."""
     return f"chandlery:{version('chandlery')}"
 
 
-DOCKERFILE = f"""\
+DOCKERFILE_TEMPLATE = f"""\
 # docker build -t {{image}} -f Dockerfile PATH-TO-A-CHECKOUT
 FROM python:3.11-slim-bookworm
 RUN apt-get update \\
@@ -56,22 +56,22 @@ ENV HOME=/run/chandlery
 
 
 def dockerfile() -> str:
-    return DOCKERFILE.replace("{image}", image())
+    return DOCKERFILE_TEMPLATE.replace("{image}", image_tag())
 
 
-def link(programs: Path, folders: Path) -> None:
+def symlink_executables(programs: Path, folders: Path) -> None:
     """Create symlinks to the server executables in the directory `programs`, and a
     symlink to PostgreSQL's bin directory in the directory `folders`.
     """
     for program in (POSTGRES, HAPROXY, NGINX, VALKEY):
-        found, target = find(program).resolve(), programs / program.name
+        source, target = find_executable(program).resolve(), programs / program.name
         target.unlink(missing_ok=True)
-        target.symlink_to(found)
+        target.symlink_to(source)
     folders.mkdir(parents=True, exist_ok=True)
-    (folders / "postgres").symlink_to(find(POSTGRES).resolve().parent)
+    (folders / "postgres").symlink_to(find_executable(POSTGRES).resolve().parent)
 
 
-SPDX = {
+SPDX_ID_BY_LICENCE = {
     "Apache 2.0": "Apache-2.0",
     "Apache Software License": "Apache-2.0",
     "BSD License": "BSD",
@@ -86,17 +86,21 @@ SPDX = {
 
 def licence_of(package: str) -> str:
     """Return an installed package's licence. Raises PackageNotFoundError."""
-    about = distribution(package).metadata
-    named = (about.get_all("License-Expression") or about.get_all("License") or [""])[0]
+    metadata = distribution(package).metadata
+    licence_name = (
+        metadata.get_all("License-Expression") or metadata.get_all("License") or [""]
+    )[0]
     # Fall back to the package's classifiers if the licence field is empty or contains
     # the full licence text instead of a name.
-    if not named or "\n" in named:
-        classes = [c.split(" :: ") for c in about.get_all("Classifier") or ()]
-        named = " or ".join(found[-1] for found in classes if found[0] == "License")
-    return SPDX.get(named, named or "not named")
+    if not licence_name or "\n" in licence_name:
+        classes = [c.split(" :: ") for c in metadata.get_all("Classifier") or ()]
+        licence_name = " or ".join(
+            found[-1] for found in classes if found[0] == "License"
+        )
+    return SPDX_ID_BY_LICENCE.get(licence_name, licence_name or "not named")
 
 
-def table(licences: Mapping[str, str]) -> list[str]:
+def licence_table_rows(licences: Mapping[str, str]) -> list[str]:
     """Return Markdown table rows with one row per licence, listing its packages.
 
     The licences with the fewest packages come first.
@@ -108,14 +112,20 @@ def table(licences: Mapping[str, str]) -> list[str]:
     return [f"| {licence} | {', '.join(names)} |" for licence, names in rows]
 
 
-def installed() -> Iterable[str]:
+def installed_packages() -> Iterable[str]:
     """Yield the normalized names of all installed packages."""
-    for found in distributions():
-        yield found.name.lower().replace("_", "-")
+    for dist in distributions():
+        yield dist.name.lower().replace("_", "-")
 
 
 if __name__ == "__main__":
     if sys.argv[1:]:
-        link(Path(sys.argv[1]), Path(sys.argv[2]))
+        symlink_executables(Path(sys.argv[1]), Path(sys.argv[2]))
     else:
-        print("\n".join(table({name: licence_of(name) for name in installed()})))
+        print(
+            "\n".join(
+                licence_table_rows(
+                    {name: licence_of(name) for name in installed_packages()}
+                )
+            )
+        )

@@ -15,74 +15,77 @@ from urllib.parse import urlsplit
 from chandlery.central_baseline.errors import UsageError
 from chandlery.central_baseline.manifests.blueprint import (
     ADMIN,
-    HERE,
-    PUBLIC_WEB,
-    WEB,
-    Blueprint,
+    LOOPBACK_HOST,
+    PUBLIC_WEB_PORT,
+    WEB_PORT,
+    ContainerPort,
+    DeploymentModel,
+    DeploymentUnit,
     ManifestOptions,
-    Port,
-    Unit,
 )
 from chandlery.common.documents import read_json, write_json
-from chandlery.common.endpoints import place_of
+from chandlery.common.endpoints import format_host_port
 from chandlery.common.processes.descriptor import publish_target
 
 FIRST_ADMIN_PORT = 18_081
 FIRST_FORWARDED_PORT = 18_001
-Published = Callable[[Unit, Port], int]
+HostPortLookup = Callable[[DeploymentUnit, ContainerPort], int]
 
 
-def admin_ports(blueprint: Blueprint) -> dict[str, int]:
+def admin_ports(blueprint: DeploymentModel) -> dict[str, int]:
     """Return the port at which the benchmark reaches each app server's admin API."""
     apps = [unit.name for unit in blueprint.units if unit.role in ("web", "server")]
     return {name: port for port, name in enumerate(apps, FIRST_ADMIN_PORT)}
 
 
-def entrances(blueprint: Blueprint) -> list[Unit]:
+def customer_facing_units(blueprint: DeploymentModel) -> list[DeploymentUnit]:
     """Return the units to which customers send their requests."""
     public = [u for u in blueprint.units if u.is_public and u.role != "dns"]
     return [unit for unit in public if unit.role == "edge"] or public
 
 
 def compose_urls(
-    blueprint: Blueprint, hosts: tuple[str, ...], published: Published
+    blueprint: DeploymentModel, hosts: tuple[str, ...], published: HostPortLookup
 ) -> dict[str, str]:
     """Return the URL of each entrance on the machine that runs the Compose file."""
     if len(hosts) > 1:
         raise UsageError("--host: a Compose file runs on one machine, so name one host")
-    host = hosts[0] if hosts else HERE
+    host = hosts[0] if hosts else LOOPBACK_HOST
     return {
-        unit.name: f"http://{place_of(host, published(unit, unit.public_ports[0]))}"
-        for unit in entrances(blueprint)
+        unit.name: "http://"
+        + format_host_port(host, published(unit, unit.public_ports[0]))
+        for unit in customer_facing_units(blueprint)
     }
 
 
-def kubernetes_urls(blueprint: Blueprint, hosts: tuple[str, ...]) -> dict[str, str]:
+def kubernetes_urls(
+    blueprint: DeploymentModel, hosts: tuple[str, ...]
+) -> dict[str, str]:
     """Return the URL of each entrance in Kubernetes. An entrance without a known
     address gets a local port, which the user forwards.
     """
-    units = entrances(blueprint)
+    units = customer_facing_units(blueprint)
     if hosts and len(hosts) != len(units):
         names = ", ".join(f"{unit.name}-public" for unit in units)
         raise UsageError(f"--host: give one address for each of the services {names}")
-    found = {}
+    urls = {}
     for number, unit in enumerate(units):
         host = hosts[number] if hosts else unit.address
-        port = PUBLIC_WEB if host else FIRST_FORWARDED_PORT + number
-        found[unit.name] = f"http://{place_of(host or HERE, port)}"
-    return found
+        port = PUBLIC_WEB_PORT if host else FIRST_FORWARDED_PORT + number
+        urls[unit.name] = f"http://{format_host_port(host or LOOPBACK_HOST, port)}"
+    return urls
 
 
-def write_target(
+def write_descriptor_files(
     folder: Path,
-    blueprint: Blueprint,
+    blueprint: DeploymentModel,
     urls: dict[str, str],
     admin_host: str,
     token: str,
 ) -> Path:
     """Write `descriptor.json` and the private `admin.json`. Return the former."""
     ports = admin_ports(blueprint).values()
-    admin_urls = [f"http://{place_of(admin_host, port)}" for port in ports]
+    admin_urls = [f"http://{format_host_port(admin_host, port)}" for port in ports]
     write_json(folder / "admin.json", {"token": token, "urls": admin_urls})
     publish_target(
         folder,
@@ -102,7 +105,9 @@ def write_target(
     return folder / "descriptor.json"
 
 
-def how_to_measure(options: ManifestOptions, form: str, descriptor: Path) -> str:
+def benchmark_instructions(
+    options: ManifestOptions, form: str, descriptor: Path
+) -> str:
     """Return the instructions for benchmarking the deployment."""
     lines = ["To benchmark this deployment:"]
     if form == "kubernetes":
@@ -110,8 +115,8 @@ def how_to_measure(options: ManifestOptions, form: str, descriptor: Path) -> str
         app = "server" if options.rung.together else "app1"
         lines.append(f"{forward}{app} {FIRST_ADMIN_PORT}:{ADMIN} &")
         for endpoint in read_json(descriptor)["endpoints"]:
-            if (port := urlsplit(endpoint["url"]).port) != PUBLIC_WEB:
-                lines.append(f"{forward}{endpoint['component']} {port}:{WEB} &")
+            if (port := urlsplit(endpoint["url"]).port) != PUBLIC_WEB_PORT:
+                lines.append(f"{forward}{endpoint['component']} {port}:{WEB_PORT} &")
     elif not options.hosts:
         lines.append("  write it with --host HOST, which publishes its admin port")
     target = quote(f"central={descriptor}")

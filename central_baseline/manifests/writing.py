@@ -1,6 +1,6 @@
 """Writes a topology's deployment manifests and secrets into a directory.
 
-    write_manifests(options_for("replicated"), "compose", folder)
+    write_manifests(build_manifest_options("replicated"), "compose", folder)
 
 Writing again keeps the passwords, so that a running shop can be reconfigured. Secrets
 go into separate files, which `.gitignore` lists. A non-empty directory that holds no
@@ -15,35 +15,35 @@ from pathlib import Path
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
 from chandlery.central_baseline.composition.web_tier import public_delivery_key
-from chandlery.central_baseline.config import Secrets, read_document
+from chandlery.central_baseline.config import DeploymentSecrets, read_json_object
 from chandlery.central_baseline.errors import RefusedError, UsageError
 from chandlery.central_baseline.manifests.blueprint import (
     ADDRESSES,
     ADMIN,
-    AGENT,
     FILES,
-    HERE,
+    LOOPBACK_HOST,
+    PATRONI_API_PORT,
     SCRATCH,
     STATE,
-    WEB,
-    Blueprint,
+    WEB_PORT,
+    ConfigFile,
     Container,
-    File,
+    ContainerPort,
+    DeploymentModel,
+    DeploymentUnit,
+    HealthProbe,
     ManifestOptions,
     ManifestSecrets,
-    Port,
-    Probe,
-    Unit,
-    check_used,
+    build_deployment_model,
     compose_addresses,
-    draw,
+    reject_unused_options,
 )
-from chandlery.central_baseline.manifests.image import USER, dockerfile, image
+from chandlery.central_baseline.manifests.image import USER, dockerfile, image_tag
 from chandlery.central_baseline.manifests.target import (
     admin_ports,
     compose_urls,
     kubernetes_urls,
-    write_target,
+    write_descriptor_files,
 )
 from chandlery.common.documents import write_file, write_json
 
@@ -52,9 +52,9 @@ IDLE = Container("done", ("sleep", "infinity"), memory_mb=16, grace_s=1)
 # Port offset that avoids conflicts when several containers publish the same port on one
 # host. The first container keeps the port number, and the others get higher numbers
 # based on this offset.
-SHARED = 8000
-LOOPBACK_IPS = {HERE: HERE, "localhost": HERE, "::1": "::1"}
-NETWORKS = {
+SHARED_PORT_OFFSET = 8000
+LOOPBACK_IPS = {LOOPBACK_HOST: LOOPBACK_HOST, "localhost": LOOPBACK_HOST, "::1": "::1"}
+NETWORKS_BY_ROLE = {
     "setup": ("data",),
     "database": ("data",),
     "cache": ("data",),
@@ -82,19 +82,19 @@ TEMPLATES.globals |= {
     "FILES": FILES,
     "HOLDER": HOLDER,
     "IDLE": IDLE,
-    "IS_PRIMARY": Probe("http", AGENT, "/primary"),
+    "IS_PRIMARY": HealthProbe("http", PATRONI_API_PORT, "/primary"),
     "SCRATCH": SCRATCH,
     "STATE": STATE,
     "USER": USER,
 }
 # etcd is not available as a Python wheel, so the Dockerfile copies its static binary
 # from the official etcd image.
-ETCD_LAYER = (
+ETCD_DOCKERFILE_LAYER = (
     "COPY --from=quay.io/coreos/etcd:v3.5.21 /usr/local/bin/etcd /usr/local/bin/\n"
 )
-KEPT = "secrets.json"
-IGNORED = "secrets/\nsecrets.yaml\nsecrets.json\ndelivery.pem\nadmin.json\n"
-AFTER_REBOOT = """\
+SECRETS_FILE = "secrets.json"
+GITIGNORE_TEXT = "secrets/\nsecrets.yaml\nsecrets.json\ndelivery.pem\nadmin.json\n"
+SYSTEMD_UNIT_TEMPLATE = """\
 # systemctl enable {folder}/{name}
 # After a reboot Docker starts containers in any order, and skips those whose shared
 # network namespace does not exist yet. This unit starts the skipped containers.
@@ -118,43 +118,58 @@ def write_manifests(options: ManifestOptions, form: str, folder: Path) -> list[P
     """Write the manifests, and return the paths of the main files. The last one is the
     descriptor for the benchmark.
     """
-    check_used(options)
-    options = replace(_addressed(options, form), names_move=form == "compose")
+    reject_unused_options(options)
+    options = replace(
+        _with_region_addresses(options, form), names_move=form == "compose"
+    )
     folder.mkdir(parents=True, exist_ok=True)
-    secrets = _secrets(folder)
-    blueprint = draw(options, secrets, public_delivery_key(folder))
-    _write(folder / ".gitignore", IGNORED)
+    secrets = _load_or_create_secrets(folder)
+    blueprint = build_deployment_model(options, secrets, public_delivery_key(folder))
+    _write_with_mode(folder / ".gitignore", GITIGNORE_TEXT)
     if form == "compose":
         published = ComposeNetworks(blueprint).published
         urls = compose_urls(blueprint, options.hosts, published)
-        admin_host = blueprint.admin_host or HERE
+        admin_host = blueprint.admin_host or LOOPBACK_HOST
     else:
-        urls, admin_host = kubernetes_urls(blueprint, options.hosts), HERE
-    target = write_target(folder, blueprint, urls, admin_host, secrets.rung.admin_token)
-    _write(folder / "Dockerfile", dockerfile() + ETCD_LAYER * options.includes_etcd)
+        urls, admin_host = kubernetes_urls(blueprint, options.hosts), LOOPBACK_HOST
+    target = write_descriptor_files(
+        folder, blueprint, urls, admin_host, secrets.rung.admin_token
+    )
+    _write_with_mode(
+        folder / "Dockerfile",
+        dockerfile() + ETCD_DOCKERFILE_LAYER * options.includes_etcd,
+    )
     if form == "compose":
         return [folder / "Dockerfile", _write_compose(blueprint, folder), target]
-    _write(folder / "kubernetes.yaml", fill_in("kubernetes", blueprint))
-    _write(folder / "secrets.yaml", fill_in("secrets", blueprint), 0o600)
+    _write_with_mode(
+        folder / "kubernetes.yaml", render_template("kubernetes", blueprint)
+    )
+    _write_with_mode(
+        folder / "secrets.yaml", render_template("secrets", blueprint), 0o600
+    )
     if blueprint.cluster_members:
-        _write(folder / "upgrade.sh", fill_in("upgrade", blueprint, "sh"), 0o755)
+        _write_with_mode(
+            folder / "upgrade.sh", render_template("upgrade", blueprint, "sh"), 0o755
+        )
     names = ("Dockerfile", "kubernetes.yaml", "secrets.yaml")
     return [*(folder / name for name in names), target]
 
 
-def fill_in(template: str, blueprint: Blueprint, suffix: str = "yaml") -> str:
+def render_template(
+    template: str, blueprint: DeploymentModel, suffix: str = "yaml"
+) -> str:
     """Render one of the Jinja templates in this directory."""
     return TEMPLATES.get_template(f"{template}.{suffix}.j2").render(
         blueprint=blueprint,
         name=f"chandlery-{blueprint.rung}",
         units=blueprint.units,
         net=ComposeNetworks(blueprint),
-        image=image(),
+        image=image_tag(),
         file_path=file_path,
     )
 
 
-def file_path(unit: Unit, container: Container, file: File) -> str:
+def file_path(unit: DeploymentUnit, container: Container, file: ConfigFile) -> str:
     """Return the path of a container's configuration file, relative to the directory
     that contains compose.yaml.
     """
@@ -167,10 +182,10 @@ class ComposeNetworks:
     cannot connect to each other, so the networks act as a firewall.
     """
 
-    def __init__(self, blueprint: Blueprint) -> None:
-        self._blueprint = blueprint
+    def __init__(self, blueprint: DeploymentModel) -> None:
+        self._model = blueprint
         self._units = blueprint.units
-        self.has_fixed_addresses = any(map(self.is_fixed, self._units))
+        self.has_fixed_addresses = any(map(self.has_fixed_address, self._units))
         self.admin_ports = admin_ports(blueprint) if blueprint.admin_host else {}
         # The address to which Docker binds the admin ports; None means every address.
         self.admin_ip = LOOPBACK_IPS.get(blueprint.admin_host or "")
@@ -178,13 +193,13 @@ class ComposeNetworks:
     def all(self) -> list[str]:
         return sorted({name for unit in self._units for name in self.of(unit)})
 
-    def of(self, unit: Unit) -> list[str]:
-        names = list(NETWORKS[unit.role])
+    def of(self, unit: DeploymentUnit) -> list[str]:
+        names = list(NETWORKS_BY_ROLE[unit.role])
         if unit.is_public and "public" not in names:
             names.insert(0, "public")
         if unit.role == "database" and any(u.role == "etcd" for u in self._units):
             names.append("lease")
-        if unit.name in self._blueprint.outside:
+        if unit.name in self._model.outside:
             names.append("outside")
         # Docker publishes no port of a container that is only in internal networks.
         if unit.name in self.admin_ports and not unit.is_public:
@@ -192,13 +207,13 @@ class ComposeNetworks:
         has_balancer = any(other.role == "balancer" for other in self._units)
         return [name for name in names if has_balancer or name != "web"]
 
-    def is_fixed(self, unit: Unit) -> bool:
+    def has_fixed_address(self, unit: DeploymentUnit) -> bool:
         """Return True if this group of containers has a fixed IP address in the local
         Docker Compose network.
         """
         return unit.address is not None and unit.address.startswith(ADDRESSES)
 
-    def published(self, unit: Unit, port: Port) -> int:
+    def published(self, unit: DeploymentUnit, port: ContainerPort) -> int:
         """Return the host port to which Docker maps a container's public port.
 
         If several containers want the same host port, the first container gets that
@@ -210,45 +225,51 @@ class ComposeNetworks:
             for other in sorted(self._units, key=lambda unit: unit.role != "balancer")
             if any(p.public == port.public for p in other.ports)
         ]
-        place = names.index(unit.name)
+        unit_index = names.index(unit.name)
         # If all containers run on one machine, do not publish the DNS server on port
         # 53. Many machines already run a resolver on that port. Also, the DNS answers
         # would contain local addresses, which external clients cannot reach.
         is_taken = unit.role == "dns" and self.has_fixed_addresses
-        return SHARED + port.public + place if place or is_taken else port.public
+        return (
+            SHARED_PORT_OFFSET + port.public + unit_index
+            if unit_index or is_taken
+            else port.public
+        )
 
-    def needs(self, unit: Unit, container: Container) -> dict[str, str]:
+    def needs(self, unit: DeploymentUnit, container: Container) -> dict[str, str]:
         """Return a container's `depends_on` services, each with its condition."""
-        found = {}
+        dependencies = {}
         if len(unit.containers) > 1:
-            found[unit.name] = "service_started"
+            dependencies[unit.name] = "service_started"
         if unit.role == "setup":
-            targets = {rule.target for rule in self._blueprint.targets_of(unit.name)}
-            found |= dict.fromkeys(sorted(targets), "service_started")
+            targets = {rule.target for rule in self._model.targets_of(unit.name)}
+            dependencies |= dict.fromkeys(sorted(targets), "service_started")
         if unit.role in {"web", "server"} and container.name.startswith("web"):
-            found["setup"] = "service_completed_successfully"
-        return found
+            dependencies["setup"] = "service_completed_successfully"
+        return dependencies
 
 
-def _write_compose(blueprint: Blueprint, folder: Path) -> Path:
+def _write_compose(blueprint: DeploymentModel, folder: Path) -> Path:
     for unit in blueprint.units:
         for container in unit.containers:
             for file in container.files:
                 path = folder / file_path(unit, container, file)
                 path.parent.mkdir(parents=True, exist_ok=True)
-                _write(path, file.text)
+                _write_with_mode(path, file.text)
     # The secret files must be world-readable, because the containers run as another
     # user. Protect them by restricting access to their directory instead.
     (folder / "secrets").chmod(0o700)
-    _write(folder / "compose.yaml", fill_in("compose", blueprint))
+    _write_with_mode(folder / "compose.yaml", render_template("compose", blueprint))
     name = f"chandlery-{blueprint.rung}.service"
-    place = str(folder.resolve()).replace("%", "%%")
-    text = AFTER_REBOOT.format(folder=place, name=name, rung=blueprint.rung)
-    _write(folder / name, text)
+    escaped_dir = str(folder.resolve()).replace("%", "%%")
+    text = SYSTEMD_UNIT_TEMPLATE.format(
+        folder=escaped_dir, name=name, rung=blueprint.rung
+    )
+    _write_with_mode(folder / name, text)
     return folder / "compose.yaml"
 
 
-def _addressed(options: ManifestOptions, form: str) -> ManifestOptions:
+def _with_region_addresses(options: ManifestOptions, form: str) -> ManifestOptions:
     if not options.rung.dns_regions:
         return options
     needed = set(compose_addresses(options))
@@ -267,24 +288,26 @@ def _addressed(options: ManifestOptions, form: str) -> ManifestOptions:
         )
     # No `--address` option was given, so assume that all containers run on one machine.
     # Use their fixed IP addresses in the Docker Compose network.
-    return replace(options, addresses=compose_addresses(options), edge_port=WEB)
+    return replace(options, addresses=compose_addresses(options), edge_port=WEB_PORT)
 
 
-def _secrets(folder: Path) -> ManifestSecrets:
-    path = folder / KEPT
+def _load_or_create_secrets(folder: Path) -> ManifestSecrets:
+    path = folder / SECRETS_FILE
     if not path.exists():
         if any(folder.iterdir()):
             raise RefusedError(
                 f"{folder} is not empty and holds no manifests; choose another --out"
             )
-        made = ManifestSecrets.fresh()
-        write_json(path, asdict(made))
-        return made
-    known = read_document(path)
-    return ManifestSecrets(Secrets(**known["rung"]), known["raft"], known["cache"])
+        generated = ManifestSecrets.generate()
+        write_json(path, asdict(generated))
+        return generated
+    stored = read_json_object(path)
+    return ManifestSecrets(
+        DeploymentSecrets(**stored["rung"]), stored["raft"], stored["cache"]
+    )
 
 
-def _write(path: Path, text: str, mode: int = 0o644) -> None:
+def _write_with_mode(path: Path, text: str, mode: int = 0o644) -> None:
     write_file(path, text, mode)
     # Set the mode regardless of the umask. The containers run as another user and must
     # be able to read their files.

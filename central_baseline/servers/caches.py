@@ -17,19 +17,19 @@ import signal
 from dataclasses import dataclass
 from pathlib import Path
 
-from chandlery.central_baseline.addresses import EDGE_HEALTH, http_status
-from chandlery.central_baseline.servers.binaries import NGINX, VALKEY, InstalledServer
-from chandlery.central_baseline.shop.catalogue_view import Cache
+from chandlery.central_baseline.addresses import EDGE_HEALTH_PATH, http_status
+from chandlery.central_baseline.servers.binaries import NGINX, VALKEY, ThirdPartyServer
+from chandlery.central_baseline.shop.catalogue_view import ReadThroughCache
 from chandlery.common.ports import LOOPBACK
 from chandlery.common.processes.children import Command
 
 # Seconds for which nginx keeps a cached file that nobody requests. This must be at
 # least the `stale-if-error` time in the files' Cache-Control header.
-KEPT_S = 86400
+CACHE_RETENTION_S = 86400
 
 
 @dataclass(frozen=True)
-class EdgePlace:
+class EdgeLocation:
     """The region, address and file paths of an nginx edge cache, and the address of the
     origin server behind it.
     """
@@ -42,36 +42,41 @@ class EdgePlace:
     log: Path
 
 
-class EdgeServer(InstalledServer):
+class EdgeServer(ThirdPartyServer):
     """An nginx edge server with an on-disk cache."""
 
     name = "nginx"
     program = NGINX
     stop_signal = signal.SIGQUIT  # SIGQUIT shuts nginx down gracefully.
 
-    def __init__(self, place: EdgePlace) -> None:
+    def __init__(self, place: EdgeLocation) -> None:
         super().__init__(place.folder, place.log, f"{place.host}:{place.port}")
-        self._place = place
+        self._location = place
 
-    def files(self) -> dict[str, str]:
+    def config_files(self) -> dict[str, str]:
         for name in ("cache", "temp"):
             (self.folder / name).mkdir(exist_ok=True)
-            self.account.own(self.folder / name)
+            self.account.take_ownership(self.folder / name)
         return {
-            "nginx.conf": edge_config(self._place),
-            "static.conf": static_config(self._place),
+            "nginx.conf": edge_config(self._location),
+            "static.conf": static_cache_config(self._location),
         }
 
     def command(self) -> Command:
         config = str(self.folder / "nginx.conf")
         options = ("-c", config, "-e", "stderr", "-g", "daemon off;")
-        return self.started("-p", str(self.folder), *options)
+        return self.build_command("-p", str(self.folder), *options)
 
     async def is_ready(self) -> bool:
-        return await http_status(self._place.host, self._place.port, EDGE_HEALTH) == 200
+        return (
+            await http_status(
+                self._location.host, self._location.port, EDGE_HEALTH_PATH
+            )
+            == 200
+        )
 
 
-def edge_config(place: EdgePlace) -> str:
+def edge_config(place: EdgeLocation) -> str:
     """Return the content of nginx.conf for an edge cache."""
     temp = "".join(
         f"    {kind}_temp_path temp/{kind};\n"
@@ -88,7 +93,7 @@ http {{
     client_max_body_size 64k;
     keepalive_timeout 75s;
     proxy_cache_path cache levels=1:2 keys_zone=edge:10m max_size=200m
-        inactive={KEPT_S}s use_temp_path=off;
+        inactive={CACHE_RETENTION_S}s use_temp_path=off;
     upstream origin {{ server {place.origin}; keepalive 16; }}
     proxy_http_version 1.1;
     proxy_set_header Connection "";
@@ -100,7 +105,7 @@ http {{
     server {{
         listen {place.host}:{place.port};
         add_header X-Edge {place.region} always;
-        location = {EDGE_HEALTH} {{ return 200 "{place.region}\\n"; }}
+        location = {EDGE_HEALTH_PATH} {{ return 200 "{place.region}\\n"; }}
         location = / {{ include static.conf; }}
         location = /worker.js {{ include static.conf; }}
         location /static/ {{ include static.conf; }}
@@ -112,17 +117,17 @@ http {{
 """
 
 
-def static_config(place: EdgePlace) -> str:
+def static_cache_config(place: EdgeLocation) -> str:
     """Return the nginx directives for the `location` blocks that serve cached files.
 
     The directives repeat the `add_header` line for the X-Edge response header. The
     repetition is needed because an nginx block with its own `add_header` lines does not
     inherit those of the enclosing block.
     """
-    return f"{_STATIC}add_header X-Edge {place.region} always;\n"
+    return f"{_STATIC_CACHE_TEMPLATE}add_header X-Edge {place.region} always;\n"
 
 
-_STATIC = """\
+_STATIC_CACHE_TEMPLATE = """\
 proxy_pass http://origin;
 proxy_cache edge;
 proxy_cache_key "$host$uri$is_args$args";
@@ -137,10 +142,10 @@ add_header X-Cache-Status $upstream_cache_status always;
 """
 
 
-MEMORY = "32mb"
+VALKEY_MAX_MEMORY = "32mb"
 
 
-class ValkeyServer(InstalledServer):
+class ValkeyServer(ThirdPartyServer):
     """A Valkey server with a memory limit and no persistence."""
 
     name = "valkey"
@@ -160,7 +165,7 @@ class ValkeyServer(InstalledServer):
         self.client_address = f"valkey://:{password}@{address}" if listen else address
         super().__init__(folder, log, address)
 
-    def files(self) -> dict[str, str]:
+    def config_files(self) -> dict[str, str]:
         # The password is in a file because all users can see command lines.
         return {"valkey.conf": f'requirepass "{self._password}"\n'}
 
@@ -170,19 +175,19 @@ class ValkeyServer(InstalledServer):
             "bind": self._host,
             "unixsocket": str(self.socket),
             "unixsocketperm": "700",
-            "maxmemory": MEMORY,
+            "maxmemory": VALKEY_MAX_MEMORY,
             "maxmemory-policy": "allkeys-lru",
             "save": "",
             "appendonly": "no",
             "dir": str(self.folder),
         }
-        words = (
+        option_args = (
             word for name, value in options.items() for word in (f"--{name}", value)
         )
-        return self.started(str(self.folder / "valkey.conf"), *words)
+        return self.build_command(str(self.folder / "valkey.conf"), *option_args)
 
     async def is_ready(self) -> bool:
-        cache = Cache(self.client_address)
+        cache = ReadThroughCache(self.client_address)
         try:
             return await cache.is_alive()
         finally:

@@ -29,28 +29,28 @@ from dataclasses import dataclass
 from pathlib import Path
 from shlex import quote
 
-from chandlery.central_baseline.addresses import EDGE_HEALTH, http_status
+from chandlery.central_baseline.addresses import EDGE_HEALTH_PATH, http_status
 from chandlery.central_baseline.errors import StartError
-from chandlery.central_baseline.servers.binaries import HAPROXY, InstalledServer
-from chandlery.central_baseline.servers.patroni import NodePlace
+from chandlery.central_baseline.servers.binaries import HAPROXY, ThirdPartyServer
+from chandlery.central_baseline.servers.patroni import NodeLocation
 from chandlery.common.ports import LOOPBACK
 from chandlery.common.processes.children import Command
 
-BACKEND = "app"
+BACKEND_NAME = "app"
 MAX_CONNECTIONS = 4000
 MAX_PROXY_CONNECTIONS = 1000
 MAX_THREADS = 64
-SPARE_FILES = 200
+RESERVED_FILE_DESCRIPTORS = 200
 """Open files that HAProxy may use for its listeners, health checks and threads."""
 MAX_REQUESTS_PER_SERVER = 256
 """Maximum number of concurrent requests that a load balancer sends to one app server.
 """
 MAX_QUEUED_READS = 128
 """Queue length at which the load balancer starts to reject reads."""
-MAX_QUEUED = 512
+MAX_QUEUED_REQUESTS = 512
 """Queue length at which the load balancer rejects all requests."""
 ADMIN_TIMEOUT_S = 2.0
-POLL_S = 0.05
+POLL_INTERVAL_S = 0.05
 DRAIN_TIMEOUT_S = 10.0
 JOIN_TIMEOUT_S = 15.0
 
@@ -60,7 +60,7 @@ class BalancerDown(StartError):
 
 
 @dataclass(frozen=True)
-class HealthChecks:
+class HealthCheckTiming:
     """The timing of HAProxy's health checks. After two failed checks, HAProxy stops
     sending requests to a server.
 
@@ -77,7 +77,7 @@ class HealthChecks:
     connect_ms: int = 1000
 
     @classmethod
-    def within(cls, seconds: float, parts: int) -> "HealthChecks":
+    def for_detection_time(cls, seconds: float, parts: int) -> "HealthCheckTiming":
         """Return health check timings that detect an unresponsive server after the
         given number of seconds.
 
@@ -90,28 +90,28 @@ class HealthChecks:
         return cls(part_ms, part_ms, part_ms, part_ms * parts)
 
     @property
-    def words(self) -> str:
+    def haproxy_options(self) -> str:
         """The health check timing as options for an HAProxy `server` line."""
         return f"check inter {self.every_ms}ms fastinter {self.again_ms}ms fall 2"
 
 
-APP_CHECKS = HealthChecks()
+APP_HEALTH_CHECKS = HealthCheckTiming()
 
 
-def server_options(checks: HealthChecks) -> str:
+def server_options(checks: HealthCheckTiming) -> str:
     """Return the options for an app server's `server` line in haproxy.cfg.
 
     With these options, HAProxy marks the server as down after failed health checks, and
     also after repeated connection failures on real requests.
     """
     return (
-        f"{checks.words} downinter 500ms rise 2 observe layer4 error-limit 3 "
+        f"{checks.haproxy_options} downinter 500ms rise 2 observe layer4 error-limit 3 "
         "on-error mark-down on-marked-down shutdown-sessions "
         f"maxconn {MAX_REQUESTS_PER_SERVER}"
     )
 
 
-def _refusal(reason: str, message: str) -> str:
+def _error_503_arguments(reason: str, message: str) -> str:
     """Return the haproxy.cfg arguments that make HAProxy send a 503 response. The
     response body has the same JSON format as the shop's own errors.
     """
@@ -119,37 +119,41 @@ def _refusal(reason: str, message: str) -> str:
     return f"status 503 content-type application/json string '{body}' hdr Retry-After 1"
 
 
-OVERLOADED = _refusal("overloaded", "too many requests; this one had no effect")
-UNAVAILABLE = _refusal("unavailable", "no app server answered in time; try again")
+OVERLOADED_RESPONSE = _error_503_arguments(
+    "overloaded", "too many requests; this one had no effect"
+)
+UNAVAILABLE_RESPONSE = _error_503_arguments(
+    "unavailable", "no app server answered in time; try again"
+)
 
 
-def _never(_: str) -> bool:
+def _always_false(_: str) -> bool:
     return False
 
 
 # This haproxy.cfg section makes HAProxy resolve host names at run time. HAProxy can
 # then follow IP address changes, and can start before a server's name resolves.
-RESOLVERS = """\
+RESOLVERS_SECTION = """\
 resolvers system
     parse-resolv-conf
     hold valid 1s
 
 """
-RESOLVED = " resolvers system init-addr none"
+RESOLVER_OPTIONS = " resolvers system init-addr none"
 
 
 @dataclass(frozen=True)
-class BalancerPlace:
+class BalancerLocation:
     """A load balancer's listen address, files and health checks."""
 
     host: str
     port: int
     folder: Path
     log: Path
-    checks: HealthChecks = APP_CHECKS
+    checks: HealthCheckTiming = APP_HEALTH_CHECKS
     # Given an app server's name, returns True if that server is in another region.
     # HAProxy uses such backup servers only when no server in its own region is healthy.
-    is_backup: Callable[[str], bool] = _never
+    is_backup: Callable[[str], bool] = _always_false
     threads: int = 0  # With 0, HAProxy runs one thread per core.
     # The path of the health check, if the app servers run a user's service.
     service_health: str | None = None
@@ -162,7 +166,7 @@ class BalancerPlace:
         return self.folder / "ha.sock"
 
 
-class BalancerServer(InstalledServer):
+class BalancerServer(ThirdPartyServer):
     """An HAProxy load balancer in front of the app servers."""
 
     name = "haproxy"
@@ -171,7 +175,7 @@ class BalancerServer(InstalledServer):
     # `hard-stop-after` limits how long that may take.
     stop_signal = signal.SIGUSR1
 
-    def __init__(self, place: BalancerPlace, members: Mapping[str, str]) -> None:
+    def __init__(self, place: BalancerLocation, members: Mapping[str, str]) -> None:
         """Create the load balancer.
 
         `members` maps app server names to host:port. The mapping is read each time
@@ -180,35 +184,37 @@ class BalancerServer(InstalledServer):
         # HAProxy needs a log file of its own. HAProxy clears the O_APPEND flag on its
         # output, so in a shared file it would overwrite the lines of other processes.
         super().__init__(place.folder, place.log, f"{place.host}:{place.port}")
-        self._place = place
-        self._members = members
-        self.runtime = Runtime(place.socket, place.checks, place.is_backup)
+        self._location = place
+        self._app_addresses = members
+        self.runtime_api = HaproxyRuntimeClient(
+            place.socket, place.checks, place.is_backup
+        )
 
-    def files(self) -> dict[str, str]:
-        return {"haproxy.cfg": balancer_config(self._place, self._members)}
+    def config_files(self) -> dict[str, str]:
+        return {"haproxy.cfg": balancer_config(self._location, self._app_addresses)}
 
     def command(self) -> Command:
-        return self.started("-db", "-f", str(self.folder / "haproxy.cfg"))
+        return self.build_command("-db", "-f", str(self.folder / "haproxy.cfg"))
 
     async def is_ready(self) -> bool:
         """Return True once an app server responds through the balancer."""
-        host, port = self._place.host, self._place.port
-        if self._place.service_health is not None:
+        host, port = self._location.host, self._location.port
+        if self._location.service_health is not None:
             # Do not wait for a service, which may still be starting on another host.
-            return await http_status(host, port, EDGE_HEALTH) is not None
+            return await http_status(host, port, EDGE_HEALTH_PATH) is not None
         return await http_status(host, port, "/health") == 200
 
 
-def _file_limit(connections: int) -> str:
+def _connection_limit_line(connections: int) -> str:
     """Return the haproxy.cfg line that allows about this many client connections.
 
     HAProxy refuses to start if a global `maxconn` needs more open files than the system
     allows. With `fd-hard-limit`, it derives `maxconn` from the lower of the two limits.
     """
-    return f"fd-hard-limit {2 * connections + SPARE_FILES}"
+    return f"fd-hard-limit {2 * connections + RESERVED_FILE_DESCRIPTORS}"
 
 
-def _thread_limit(threads: int) -> str:
+def _thread_limit_line(threads: int) -> str:
     """Return the haproxy.cfg line that limits the threads, or "" for one per core."""
     return f"    nbthread {min(threads, MAX_THREADS)}\n" if threads else ""
 
@@ -236,30 +242,33 @@ SERVICE_RULES = """\
 """
 
 
-def _application_rules(place: BalancerPlace) -> str:
-    if place.service_health is None:
-        return "    acl is_read path /api/quote\n" + _shedding_rules() + SHOP_RULES
-    return _shedding_rules() + SERVICE_RULES.format(path=place.service_health)
+def _application_rules(location: BalancerLocation) -> str:
+    if location.service_health is None:
+        return "    acl is_read path /api/quote\n" + _load_shedding_rules() + SHOP_RULES
+    return _load_shedding_rules() + SERVICE_RULES.format(path=location.service_health)
 
 
-def _shedding_rules() -> str:
+def _load_shedding_rules() -> str:
     return f"""\
     acl is_read method GET HEAD OPTIONS
-    http-request return {OVERLOADED} if is_read {{ queue ge {MAX_QUEUED_READS} }}
-    http-request return {OVERLOADED} if {{ queue ge {MAX_QUEUED} }}
+    http-request return {OVERLOADED_RESPONSE} if is_read \
+{{ queue ge {MAX_QUEUED_READS} }}
+    http-request return {OVERLOADED_RESPONSE} if {{ queue ge {MAX_QUEUED_REQUESTS} }}
     http-request set-priority-class int(1) if is_read
 """
 
 
 def balancer_config(
-    place: BalancerPlace, members: Mapping[str, str], names_move: bool = False
+    place: BalancerLocation, members: Mapping[str, str], names_move: bool = False
 ) -> str:
     """Return the content of the load balancer's haproxy.cfg.
 
     `members` maps app server names to host:port. Pass `names_move=True` if the app
     servers' IP addresses can change, so that HAProxy re-resolves their host names.
     """
-    resolvers, options = (RESOLVERS, RESOLVED) if names_move else ("", "")
+    resolvers, options = (
+        (RESOLVERS_SECTION, RESOLVER_OPTIONS) if names_move else ("", "")
+    )
     servers = "".join(
         f"    server {name} {address}{' backup' if place.is_backup(name) else ''}\n"
         for name, address in members.items()
@@ -268,8 +277,8 @@ def balancer_config(
 global
     log stdout format raw local0 notice
     stats socket {quote(str(place.socket))} mode 600 level admin
-    {_file_limit(MAX_CONNECTIONS)}
-{_thread_limit(place.threads)}    hard-stop-after 5s
+    {_connection_limit_line(MAX_CONNECTIONS)}
+{_thread_limit_line(place.threads)}    hard-stop-after 5s
 
 {resolvers}defaults
     mode http
@@ -283,15 +292,15 @@ global
     timeout http-request 10s
     timeout http-keep-alive 75s
     timeout check {place.checks.patience_ms}ms
-    http-error {UNAVAILABLE}
+    http-error {UNAVAILABLE_RESPONSE}
 
 frontend public
     bind {place.host}:{place.port}
-    monitor-uri {EDGE_HEALTH}
-    monitor fail if {{ nbsrv({BACKEND}) eq 0 }}
-    default_backend {BACKEND}
+    monitor-uri {EDGE_HEALTH_PATH}
+    monitor fail if {{ nbsrv({BACKEND_NAME}) eq 0 }}
+    default_backend {BACKEND_NAME}
 
-backend {BACKEND}
+backend {BACKEND_NAME}
     balance leastconn
     option allbackups
 {_application_rules(place)}\
@@ -299,14 +308,14 @@ backend {BACKEND}
 {servers}"""
 
 
-class Runtime:
+class HaproxyRuntimeClient:
     """A client for a running HAProxy's admin socket."""
 
     def __init__(
         self,
         socket: Path,
-        checks: HealthChecks = APP_CHECKS,
-        is_backup: Callable[[str], bool] = _never,
+        checks: HealthCheckTiming = APP_HEALTH_CHECKS,
+        is_backup: Callable[[str], bool] = _always_false,
     ) -> None:
         """Create a client for the HAProxy admin socket at the given path.
 
@@ -316,9 +325,9 @@ class Runtime:
         """
         self._is_backup = is_backup
         self._socket = socket
-        self._checks = checks
+        self._health_checks = checks
 
-    async def ask(self, command: str) -> str:
+    async def send_command(self, command: str) -> str:
         """Send one command and return the response. Raises BalancerDown."""
         try:
             async with asyncio.timeout(ADMIN_TIMEOUT_S):
@@ -333,7 +342,7 @@ class Runtime:
 
     async def stats(self) -> list[dict[str, str]]:
         """Return HAProxy's statistics: one row per frontend, backend and server."""
-        lines = (await self.ask("show stat")).lstrip("# ").strip().splitlines()
+        lines = (await self.send_command("show stat")).lstrip("# ").strip().splitlines()
         if not lines:
             raise BalancerDown(f"HAProxy closed the connection at {self._socket}")
         names = lines[0].split(",")
@@ -341,25 +350,27 @@ class Runtime:
 
     async def add_server(self, name: str, address: str) -> None:
         """Add a server, which receives requests once its health check passes."""
-        server = f"{BACKEND}/{name}"
-        options = server_options(self._checks) + " backup" * self._is_backup(name)
-        said = await self.ask(f"add server {server} {address} {options}")
-        if "registered" not in said:
-            raise StartError(f"HAProxy refused {name}: {said.strip()}")
-        await self.ask(f"enable health {server}")
-        await self.ask(f"enable server {server}")
+        server = f"{BACKEND_NAME}/{name}"
+        options = server_options(self._health_checks) + " backup" * self._is_backup(
+            name
+        )
+        response = await self.send_command(f"add server {server} {address} {options}")
+        if "registered" not in response:
+            raise StartError(f"HAProxy refused {name}: {response.strip()}")
+        await self.send_command(f"enable health {server}")
+        await self.send_command(f"enable server {server}")
 
-    async def until_in_rotation(self, name: str) -> None:
+    async def wait_until_in_rotation(self, name: str) -> None:
         """Wait until HAProxy routes requests to the named server, for at most
         `JOIN_TIMEOUT_S` seconds.
 
         Return immediately if HAProxy does not know the server or does not respond.
         """
         with contextlib.suppress(StartError):
-            for _ in range(int(JOIN_TIMEOUT_S / POLL_S)):
+            for _ in range(int(JOIN_TIMEOUT_S / POLL_INTERVAL_S)):
                 if await self._is_in_rotation(name):
                     return
-                await asyncio.sleep(POLL_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
 
     async def remove_server(self, name: str) -> None:
         """Let an app server finish its requests, and then remove it from HAProxy.
@@ -368,41 +379,41 @@ class Runtime:
         is retried. HAProxy closes those connections asynchronously, and version 2.8 has
         no command that waits for them (github.com/haproxy/haproxy/issues/2323).
         """
-        server = f"{BACKEND}/{name}"
-        await self.ask(f"set server {server} state drain")
+        server = f"{BACKEND_NAME}/{name}"
+        await self.send_command(f"set server {server} state drain")
         await self._wait_until_idle(name)
-        await self.ask(f"set server {server} state maint")
-        for _ in range(int(DRAIN_TIMEOUT_S / POLL_S)):
-            said = await self.ask(f"del server {server}")
-            if "still has connections" not in said:
+        await self.send_command(f"set server {server} state maint")
+        for _ in range(int(DRAIN_TIMEOUT_S / POLL_INTERVAL_S)):
+            response = await self.send_command(f"del server {server}")
+            if "still has connections" not in response:
                 break
-            await asyncio.sleep(POLL_S)
-        if "deleted" not in said:
-            raise StartError(f"HAProxy did not remove {name}: {said.strip()}")
+            await asyncio.sleep(POLL_INTERVAL_S)
+        if "deleted" not in response:
+            raise StartError(f"HAProxy did not remove {name}: {response.strip()}")
 
     async def _wait_until_idle(self, name: str) -> None:
         """Wait up to `DRAIN_TIMEOUT_S` until the server has no active sessions."""
-        for _ in range(int(DRAIN_TIMEOUT_S / POLL_S)):
-            row = await self._row(name)
+        for _ in range(int(DRAIN_TIMEOUT_S / POLL_INTERVAL_S)):
+            row = await self._server_stats_row(name)
             if row is None or int(row["scur"] or 0) == 0:
                 return
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _is_in_rotation(self, name: str) -> bool:
-        row = await self._row(name)
+        row = await self._server_stats_row(name)
         return row is None or row["status"].startswith("UP")
 
-    async def _row(self, name: str) -> dict[str, str] | None:
+    async def _server_stats_row(self, name: str) -> dict[str, str] | None:
         for row in await self.stats():
-            if row["pxname"] == BACKEND and row["svname"] == name:
+            if row["pxname"] == BACKEND_NAME and row["svname"] == name:
                 return row
         return None
 
 
-PRIMARY_CHECKS = HealthChecks(patience_ms=1000, connect_ms=300)
+PRIMARY_HEALTH_CHECKS = HealthCheckTiming(patience_ms=1000, connect_ms=300)
 
 
-class DatabaseProxy(InstalledServer):
+class DatabaseProxy(ThirdPartyServer):
     """HAProxy in TCP mode, which forwards connections to the current primary.
 
     Each app server has its own proxy, so the proxy is not a single point of failure.
@@ -418,8 +429,8 @@ class DatabaseProxy(InstalledServer):
         folder: Path,
         log: Path,
         ports: tuple[int, int],
-        nodes: Sequence[NodePlace],
-        checks: HealthChecks = PRIMARY_CHECKS,
+        nodes: Sequence[NodeLocation],
+        checks: HealthCheckTiming = PRIMARY_HEALTH_CHECKS,
         threads: int = 0,
     ) -> None:
         """Create the proxy. `ports` is (database port, health check port)."""
@@ -427,17 +438,17 @@ class DatabaseProxy(InstalledServer):
         self._ports = ports
         self._nodes = nodes
         self._threads = threads
-        self._checks = checks
+        self._health_checks = checks
 
-    def files(self) -> dict[str, str]:
+    def config_files(self) -> dict[str, str]:
         return {
             "haproxy.cfg": proxy_config(
-                self._ports, self._nodes, self._checks, threads=self._threads
+                self._ports, self._nodes, self._health_checks, threads=self._threads
             )
         }
 
     def command(self) -> Command:
-        return self.started("-db", "-f", str(self.folder / "haproxy.cfg"))
+        return self.build_command("-db", "-f", str(self.folder / "haproxy.cfg"))
 
     async def is_ready(self) -> bool:
         """Return True if the proxy is running, even if there is no primary."""
@@ -450,13 +461,13 @@ class DatabaseProxy(InstalledServer):
         while True:
             if await http_status(LOOPBACK, self._ports[1], "/primary") == 200:
                 return
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
 
 def proxy_config(
     ports: tuple[int, int],
-    nodes: Sequence[NodePlace],
-    checks: HealthChecks = PRIMARY_CHECKS,
+    nodes: Sequence[NodeLocation],
+    checks: HealthCheckTiming = PRIMARY_HEALTH_CHECKS,
     names_move: bool = False,
     health_host: str = LOOPBACK,
     threads: int = 0,
@@ -468,16 +479,18 @@ def proxy_config(
     `health_host`. With 0 `threads`, HAProxy runs one per core.
     """
     port, health_port = ports
-    resolvers, options = (RESOLVERS, RESOLVED) if names_move else ("", "")
+    resolvers, options = (
+        (RESOLVERS_SECTION, RESOLVER_OPTIONS) if names_move else ("", "")
+    )
     servers = "".join(
-        f"    server {node.name} {node.postgres} port {node.rest_port}\n"
+        f"    server {node.name} {node.postgres_address} port {node.rest_port}\n"
         for node in nodes
     )
     return f"""\
 global
     log stdout format raw local0 notice
-    {_file_limit(MAX_PROXY_CONNECTIONS)}
-{_thread_limit(threads)}
+    {_connection_limit_line(MAX_PROXY_CONNECTIONS)}
+{_thread_limit_line(threads)}
 {resolvers}defaults
     log global
     timeout connect {checks.connect_ms}ms
@@ -500,6 +513,6 @@ listen primary
     option httpchk OPTIONS /primary
     http-check expect status 200
     timeout check {checks.patience_ms}ms
-    default-server {checks.words} downinter 200ms rise 1 \
+    default-server {checks.haproxy_options} downinter 200ms rise 1 \
 on-marked-down shutdown-sessions{options}
 {servers}"""

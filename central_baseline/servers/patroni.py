@@ -28,27 +28,31 @@ from typing import Any
 import aiohttp
 
 from chandlery.central_baseline.addresses import http_status
-from chandlery.central_baseline.config import Secrets
+from chandlery.central_baseline.config import DeploymentSecrets
 from chandlery.central_baseline.rungs import DatabaseSize
-from chandlery.central_baseline.servers.binaries import POSTGRES, InstalledServer, find
+from chandlery.central_baseline.servers.binaries import (
+    POSTGRES,
+    ThirdPartyServer,
+    find_executable,
+)
 from chandlery.central_baseline.servers.postgres import (
     SUPERUSER,
     SYNC_METHOD,
     common_settings,
 )
-from chandlery.common.documents import Unreadable, parse_json
-from chandlery.common.installed import PYTHON_MODULE
+from chandlery.common.documents import UnreadableInputError, parse_json
+from chandlery.common.installed import RUN_MODULE_COMMAND
 from chandlery.common.processes.children import Command
 
-SCOPE = "shop"
+CLUSTER_NAME = "shop"
 # This is the shortest leader lease that Patroni allows. A primary whose machine fails
 # is replaced when its lease expires.
-LEASE_S = 20
+LEADER_LEASE_S = 20
 # Seconds of silence before a replication connection between the primary and a standby
 # is considered dead.
-SILENCE_S = 5.0
-LOOP_S = 1
-RETRY_S = 3
+SILENCE_TIMEOUT_S = 5.0
+LOOP_WAIT_S = 1
+RETRY_TIMEOUT_S = 3
 PATCH_TIMEOUT_S = 5.0
 MAX_SLOT_WAL = "2GB"
 """Maximum WAL that a node keeps for an absent standby. By default, PostgreSQL keeps it
@@ -59,15 +63,15 @@ SMALL_WAL_SEGMENTS = {"wal-segsize": "1"}
 wait while a standby fetches the current segment from its start, once for each of the
 two timelines. Between regions, that takes many seconds with the default of 16 MB.
 """
-REPLICATION = "replicator"
-REWIND = "rewinder"
-OWN_PASSWORD_FILE = "pgpass"
-OPERATOR = "operator"
-AGENT = (*PYTHON_MODULE, "chandlery.central_baseline.servers.watchdog")
+REPLICATION_USER = "replicator"
+REWIND_USER = "rewinder"
+PGPASS_FILE = "pgpass"
+REST_API_USER = "operator"
+PATRONI_COMMAND = (*RUN_MODULE_COMMAND, "chandlery.central_baseline.servers.watchdog")
 
 
 @dataclass(frozen=True)
-class NodePlace:
+class NodeLocation:
     """The addresses and directory of one cluster node."""
 
     name: str
@@ -82,24 +86,24 @@ class NodePlace:
     listen: str = ""
 
     @property
-    def raft(self) -> str:
+    def raft_address(self) -> str:
         return f"{self.host}:{self.raft_port}"
 
     @property
-    def bind(self) -> str:
+    def bind_host(self) -> str:
         return self.listen or self.host
 
     @property
-    def postgres(self) -> str:
+    def postgres_address(self) -> str:
         return f"{self.host}:{self.postgres_port}"
 
 
 @dataclass(frozen=True)
-class Cluster:
+class ClusterConfig:
     """Settings shared by all nodes of a cluster."""
 
-    nodes: Sequence[NodePlace]
-    secrets: Secrets
+    nodes: Sequence[NodeLocation]
+    secrets: DeploymentSecrets
     size: DatabaseSize
     # Without etcd hosts, the nodes use Patroni's built-in Raft.
     etcd_hosts: tuple[str, ...] = ()
@@ -110,13 +114,13 @@ class Cluster:
         # Clients may connect from these addresses (in pg_hba.conf syntax).
         "127.0.0.0/8"
     )
-    lease_s: int = LEASE_S
-    silence_s: float = SILENCE_S
+    lease_s: int = LEADER_LEASE_S
+    silence_s: float = SILENCE_TIMEOUT_S
     # Number of regions with app servers, or 0 without regions. The nodes are assigned
     # in turn to these regions and to one more, which only completes the majority.
     web_regions: int = 0
 
-    def is_remote(self, node: NodePlace) -> bool:
+    def is_remote(self, node: NodeLocation) -> bool:
         """Return True if the node is in the region that has no app servers."""
         return bool(self.web_regions) and (
             node in self.nodes[self.web_regions :: self.web_regions + 1]
@@ -132,10 +136,10 @@ class Cluster:
         return [node.folder / "data" for node in self.nodes]
 
 
-OnFormed = Callable[[], Awaitable[None]]
+ClusterReadyCallback = Callable[[], Awaitable[None]]
 
 
-async def find_primary(nodes: Sequence[NodePlace]) -> NodePlace | None:
+async def find_primary(nodes: Sequence[NodeLocation]) -> NodeLocation | None:
     """Return the node that Patroni reports as the primary, or None."""
     for node in nodes:
         if await http_status(node.host, node.rest_port, "/primary") == 200:
@@ -143,7 +147,7 @@ async def find_primary(nodes: Sequence[NodePlace]) -> NodePlace | None:
     return None
 
 
-async def update_settings(node: NodePlace, cluster: Cluster) -> None:
+async def update_settings(node: NodeLocation, cluster: ClusterConfig) -> None:
     """Update the cluster's stored Patroni settings to match `cluster`. Raises OSError
     if Patroni rejects them.
     """
@@ -155,23 +159,25 @@ def store_settings(
     host: str, port: int, token: str, settings: Mapping[str, Any]
 ) -> None:
     """Change the dynamic configuration through one node's REST API. Raises OSError."""
-    word = f"{OPERATOR}:{token}".encode()
+    word = f"{REST_API_USER}:{token}".encode()
     headers = {"Authorization": f"Basic {base64.b64encode(word).decode()}"}
     connection = HTTPConnection(host, port, timeout=PATCH_TIMEOUT_S)
     try:
         text = json.dumps(settings)
         connection.request("PATCH", "/config", text, headers)
         reply = connection.getresponse()
-        said = reply.read().decode(errors="replace")
+        response = reply.read().decode(errors="replace")
     except HTTPException as error:
         raise OSError(f"Patroni at {host}:{port} does not answer: {error}") from error
     finally:
         connection.close()
     if reply.status != HTTPStatus.OK:
-        raise OSError(f"Patroni at {host}:{port} refused its settings: {said[:200]}")
+        raise OSError(
+            f"Patroni at {host}:{port} refused its settings: {response[:200]}"
+        )
 
 
-class PatroniServer(InstalledServer):
+class PatroniServer(ThirdPartyServer):
     """The Patroni process of one node, which runs its PostgreSQL server."""
 
     name = "patroni"
@@ -182,21 +188,28 @@ class PatroniServer(InstalledServer):
     quit_signal = signal.SIGQUIT
     start_timeout_s = 90.0
 
-    def __init__(self, place: NodePlace, cluster: Cluster, on_formed: OnFormed):
+    def __init__(
+        self,
+        place: NodeLocation,
+        cluster: ClusterConfig,
+        on_formed: ClusterReadyCallback,
+    ):
         """Create the server. `on_formed` is awaited each time the node has started."""
-        super().__init__(place.folder, place.log, place.postgres, cluster.data_folders)
-        self._place = place
+        super().__init__(
+            place.folder, place.log, place.postgres_address, cluster.data_folders
+        )
+        self._location = place
         self._cluster = cluster
-        self._on_formed = on_formed
-        self._formed = False
+        self._on_cluster_ready = on_formed
+        self._has_joined_cluster = False
 
-    def files(self) -> dict[str, str]:
-        config = patroni_config(self._place, self._cluster)
+    def config_files(self) -> dict[str, str]:
+        config = patroni_config(self._location, self._cluster)
         return {"patroni.json": json.dumps(config, indent=2)}
 
     def command(self) -> Command:
         return Command(
-            (*AGENT, str(self.folder / "patroni.json")),
+            (*PATRONI_COMMAND, str(self.folder / "patroni.json")),
             cwd=self.folder,
             env={"HOME": str(self.folder)},
             account=self.account,
@@ -210,40 +223,40 @@ class PatroniServer(InstalledServer):
         is enough that Patroni responds. A restarted node may have to wait for an
         election or for pg_rewind, and restarting it again would not speed that up.
         """
-        if not self._formed:
+        if not self._has_joined_cluster:
             # Query only Patroni's /readiness endpoint, which works for both a primary
             # and a standby. Querying more endpoints would slow down the node's start.
-            self._formed = await self._says("/readiness")
-            return self._formed
-        return await self._says("/liveness")
+            self._has_joined_cluster = await self._endpoint_returns_200("/readiness")
+            return self._has_joined_cluster
+        return await self._endpoint_returns_200("/liveness")
 
     async def after_ready(self) -> None:
-        await self._on_formed()
+        await self._on_cluster_ready()
 
-    async def _says(self, path: str) -> bool:
-        place = self._place
-        return await http_status(place.host, place.rest_port, path) == 200
+    async def _endpoint_returns_200(self, path: str) -> bool:
+        location = self._location
+        return await http_status(location.host, location.rest_port, path) == 200
 
 
-def patroni_config(place: NodePlace, cluster: Cluster) -> dict[str, Any]:
+def patroni_config(place: NodeLocation, cluster: ClusterConfig) -> dict[str, Any]:
     """Return one node's Patroni configuration. It is saved as JSON, which is valid
     YAML.
     """
     secrets = cluster.secrets
     return {
-        "scope": SCOPE,
+        "scope": CLUSTER_NAME,
         "name": place.name,
         "log": {"level": "WARNING", "format": "%(asctime)s %(levelname)s %(message)s"},
         "restapi": {
-            "listen": f"{place.bind}:{place.rest_port}",
+            "listen": f"{place.bind_host}:{place.rest_port}",
             "connect_address": f"{place.host}:{place.rest_port}",
             # Anyone may read the API, but changes need the operator's password.
             "authentication": {
-                "username": OPERATOR,
+                "username": REST_API_USER,
                 "password": secrets.admin_token,
             },
         },
-        **_lease_store(place, cluster),
+        **_dcs_config(place, cluster),
         # Among standbys with equal WAL, promote one that is near the app servers.
         "tags": {"failover_priority": 1 if cluster.is_remote(place) else 2},
         "bootstrap": {
@@ -251,15 +264,17 @@ def patroni_config(place: NodePlace, cluster: Cluster) -> dict[str, Any]:
             "initdb": _initdb_options(cluster),
         },
         "postgresql": {
-            "listen": f"{place.bind}:{place.postgres_port}",
-            "connect_address": place.postgres,
+            "listen": f"{place.bind_host}:{place.postgres_port}",
+            "connect_address": place.postgres_address,
             "data_dir": str(place.folder / "data"),
-            "bin_dir": str(find(POSTGRES, cluster.data_folders).resolve().parent),
-            "pgpass": str(place.folder / OWN_PASSWORD_FILE),
+            "bin_dir": str(
+                find_executable(POSTGRES, cluster.data_folders).resolve().parent
+            ),
+            "pgpass": str(place.folder / PGPASS_FILE),
             "authentication": {
-                "superuser": _login(SUPERUSER, secrets.superuser),
-                "replication": _login(REPLICATION, secrets.replication),
-                "rewind": _login(REWIND, secrets.rewind),
+                "superuser": _credentials(SUPERUSER, secrets.superuser),
+                "replication": _credentials(REPLICATION_USER, secrets.replication),
+                "rewind": _credentials(REWIND_USER, secrets.rewind),
             },
             "pg_hba": [
                 f"host all all {cluster.clients} scram-sha-256",
@@ -284,7 +299,7 @@ def patroni_config(place: NodePlace, cluster: Cluster) -> dict[str, Any]:
     }
 
 
-def _initdb_options(cluster: Cluster) -> list[str | dict[str, str]]:
+def _initdb_options(cluster: ClusterConfig) -> list[str | dict[str, str]]:
     return [
         {"encoding": "UTF8"},
         {"locale": "C"},
@@ -294,28 +309,30 @@ def _initdb_options(cluster: Cluster) -> list[str | dict[str, str]]:
     ]
 
 
-def _lease_store(place: NodePlace, cluster: Cluster) -> dict[str, Any]:
+def _dcs_config(location: NodeLocation, cluster: ClusterConfig) -> dict[str, Any]:
     if cluster.etcd_hosts:
         return {"etcd3": {"hosts": list(cluster.etcd_hosts)}}
-    partners = [node.raft for node in cluster.nodes if node.name != place.name]
+    partners = [
+        node.raft_address for node in cluster.nodes if node.name != location.name
+    ]
     raft: dict[str, Any] = {
-        "self_addr": place.raft,
+        "self_addr": location.raft_address,
         "partner_addrs": partners,
-        "data_dir": str(place.folder / "raft"),
+        "data_dir": str(location.folder / "raft"),
     }
-    if place.listen:
-        raft["bind_addr"] = f"{place.listen}:{place.raft_port}"
+    if location.listen:
+        raft["bind_addr"] = f"{location.listen}:{location.raft_port}"
     if cluster.raft_password:
         raft["password"] = cluster.raft_password
     return {"raft": raft}
 
 
-def cluster_settings(cluster: Cluster) -> Mapping[str, Any]:
+def cluster_settings(cluster: ClusterConfig) -> Mapping[str, Any]:
     """Return Patroni's dynamic configuration, which is shared by all nodes."""
     return {
         "ttl": cluster.lease_s,
-        "loop_wait": LOOP_S,
-        "retry_timeout": RETRY_S,
+        "loop_wait": LOOP_WAIT_S,
+        "retry_timeout": RETRY_TIMEOUT_S,
         "maximum_lag_on_failover": 16 * 2**20,
         # Never elect a node that is on an older PostgreSQL timeline, even if its WAL is
         # longer. Such a node is a former primary, and lacks the writes that a later
@@ -344,20 +361,20 @@ def cluster_settings(cluster: Cluster) -> Mapping[str, Any]:
     }
 
 
-def _login(name: str, password: str) -> dict[str, str]:
+def _credentials(name: str, password: str) -> dict[str, str]:
     return {"username": name, "password": password}
 
 
-LOOK_TIMEOUT_S = 3.0
-MAX_ANSWER_BYTES = 1024 * 1024
-COPIES = {"quorum_standby", "sync_standby"}
-RUNNING = {"running", "streaming"}
+STATUS_TIMEOUT_S = 3.0
+MAX_RESPONSE_BYTES = 1024 * 1024
+SYNC_STANDBY_ROLES = {"quorum_standby", "sync_standby"}
+RUNNING_STATES = {"running", "streaming"}
 
-Member = dict[str, Any]
+ClusterMember = dict[str, Any]
 
 
 @dataclass(frozen=True)
-class Copies:
+class ReplicationStatus:
     """A cluster's primary and its synchronous standbys. Any one of these standbys is
     enough to acknowledge a write.
     """
@@ -366,27 +383,33 @@ class Copies:
     synchronous: tuple[str, ...]
 
 
-async def copies_of(agents: Mapping[str, str]) -> Copies | None:
+async def fetch_replication_status(
+    agents: Mapping[str, str],
+) -> ReplicationStatus | None:
     """Ask Patroni for the names of the primary and the synchronous standbys.
 
     `agents` maps node names to Patroni API URLs. The first response that names a
     primary is used. Return None if no response does.
     """
-    timeout = aiohttp.ClientTimeout(total=LOOK_TIMEOUT_S)
+    timeout = aiohttp.ClientTimeout(total=STATUS_TIMEOUT_S)
     async with aiohttp.ClientSession(timeout=timeout) as http:
         for agent in agents.values():
             try:
-                members = await members_seen_by(http, agent)
-            except (aiohttp.ClientError, TimeoutError, Unreadable):
+                members = await fetch_running_members(http, agent)
+            except (aiohttp.ClientError, TimeoutError, UnreadableInputError):
                 continue
-            copies = tuple(str(m["name"]) for m in members if m["role"] in COPIES)
+            copies = tuple(
+                str(m["name"]) for m in members if m["role"] in SYNC_STANDBY_ROLES
+            )
             for member in members:
                 if member["role"] == "leader":
-                    return Copies(str(member["name"]), copies)
+                    return ReplicationStatus(str(member["name"]), copies)
     return None
 
 
-async def members_seen_by(http: aiohttp.ClientSession, agent: str) -> list[Member]:
+async def fetch_running_members(
+    http: aiohttp.ClientSession, agent: str
+) -> list[ClusterMember]:
     """Return the running cluster members, as reported by the Patroni API at the URL
     `agent`.
     """
@@ -394,7 +417,9 @@ async def members_seen_by(http: aiohttp.ClientSession, agent: str) -> list[Membe
         text = bytearray()
         async for part in reply.content.iter_any():
             text += part
-            if len(text) > MAX_ANSWER_BYTES:
-                raise Unreadable(f"{agent} answers more than {MAX_ANSWER_BYTES} bytes")
-        found: list[Member] = parse_json(bytes(text), agent)["members"]
-        return [member for member in found if member.get("state") in RUNNING]
+            if len(text) > MAX_RESPONSE_BYTES:
+                raise UnreadableInputError(
+                    f"{agent} answers more than {MAX_RESPONSE_BYTES} bytes"
+                )
+        members: list[ClusterMember] = parse_json(bytes(text), agent)["members"]
+        return [member for member in members if member.get("state") in RUNNING_STATES]

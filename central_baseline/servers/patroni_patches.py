@@ -57,106 +57,108 @@ from patroni.postgresql.sync import SyncHandler
 socket.inet_ntop = _socket.inet_ntop
 
 Rewind = patroni.postgresql.rewind.Rewind
-CLOCK_S = 0.05  # File timestamps may lag the system clock by up to this much.
+CLOCK_TOLERANCE_S = 0.05  # File timestamps may lag the system clock by up to this much.
 
-_REWIND = Rewind.pg_rewind
-_STATUSES = Ha.fetch_nodes_statuses
-_NAME = SyncHandler.set_synchronous_standby_names
-_TICK = KVStoreTTL._onTick
-LEADING = {"primary", "promoted"}
+_ORIGINAL_PG_REWIND = Rewind.pg_rewind
+_ORIGINAL_FETCH_STATUSES = Ha.fetch_nodes_statuses
+_ORIGINAL_SET_STANDBY_NAMES = SyncHandler.set_synchronous_standby_names
+_ORIGINAL_ON_TICK = KVStoreTTL._onTick
+PRIMARY_ROLES = {"primary", "promoted"}
 # Artificial WAL positions that sort below and above all real ones. The low value is not
 # 0, because Patroni takes 0 to mean that the node is not running.
-BEHIND, AHEAD = 1, 2**63
+MIN_WAL_POSITION, MAX_WAL_POSITION = 1, 2**63
 
 
-def rewind(patronis: Any, connection: Any) -> bool:
+def run_pg_rewind(patronis: Any, connection: Any) -> bool:
     """Run pg_rewind through Patroni, and return True if it succeeds.
 
     A failed pg_rewind may leave the data directory inconsistent. If any files were
     changed, delete PostgreSQL's `pg_control` file so that Patroni treats the data as
     damaged.
     """
-    began_s = time.time() - CLOCK_S
-    if _REWIND(patronis, connection):
+    began_s = time.time() - CLOCK_TOLERANCE_S
+    if _ORIGINAL_PG_REWIND(patronis, connection):
         return True
     data = Path(patronis._postgresql.data_dir)
-    if has_changed(data, began_s):
+    if has_changed_since(data, began_s):
         (data / "global" / "pg_control").unlink(missing_ok=True)
     return False
 
 
-def has_changed(folder: Path, since_s: float) -> bool:
+def has_changed_since(folder: Path, since_s: float) -> bool:
     """Return True if anything in `folder` was written or removed since `since_s`."""
     return any(
         path.lstat().st_ctime >= since_s for path in (folder, *folder.rglob("*"))
     )
 
 
-def statuses(ha: Any, members: Any) -> list[Any]:
+def fetch_node_statuses(ha: Any, members: Any) -> list[Any]:
     """Fetch the status of each cluster node for a leader election, as Patroni does.
 
     The reported WAL positions are then adjusted, so that a node on a newer PostgreSQL
     timeline always ranks above a node on an older one.
     """
-    found = _STATUSES(ha, members)
-    if str(ha.state_handler.role) in LEADING:
-        return list(found)
-    own = ha.state_handler.get_replica_timeline()
-    return [compared(status, own) for status in found]
+    member_statuses = _ORIGINAL_FETCH_STATUSES(ha, members)
+    if str(ha.state_handler.role) in PRIMARY_ROLES:
+        return list(member_statuses)
+    own_timeline = ha.state_handler.get_replica_timeline()
+    return [rank_by_timeline(status, own_timeline) for status in member_statuses]
 
 
-def compared(status: Any, own: int | None) -> Any:
+def rank_by_timeline(status: Any, own: int | None) -> Any:
     """Adjust a standby's reported WAL position, so that leader elections prefer newer
     PostgreSQL timelines.
 
     The parameter `own` is this node's timeline. A standby on an older timeline gets the
-    lowest possible position (`BEHIND`). A standby on a newer timeline gets the highest
-    possible position (`AHEAD`). Return the adjusted status.
+    lowest possible position (`MIN_WAL_POSITION`). A standby on a newer timeline gets
+    the highest possible position (`MAX_WAL_POSITION`). Return the adjusted status.
     """
     if not (own and status.timeline and status.in_recovery and status.wal_position):
         return status
     if status.timeline == own:
         return status
-    position = BEHIND if status.timeline < own else AHEAD
+    position = MIN_WAL_POSITION if status.timeline < own else MAX_WAL_POSITION
     return status._replace(wal_position=position)
 
 
-def name_standbys(handler: Any, names: Any, count: int | None = None) -> Any:
+def set_synchronous_standbys(handler: Any, names: Any, count: int | None = None) -> Any:
     """Set PostgreSQL's `synchronous_standby_names` through Patroni's original method.
 
     Patroni may pass the wildcard "*" (any standby) without the number of required
     standbys. In that case, this wrapper sets the number to 1.
     """
-    return _NAME(handler, names, 1 if count is None and "*" in names else count)
+    return _ORIGINAL_SET_STANDBY_NAMES(
+        handler, names, 1 if count is None and "*" in names else count
+    )
 
 
 def on_sigquit(*_: object) -> None:
     """Handle SIGQUIT by shutting Patroni down without waiting for another node to take
     over.
     """
-    Ha.shutdown = shutdown
+    Ha.shutdown = shutdown_without_failover
     os.kill(os.getpid(), signal.SIGTERM)
 
 
-def shutdown(ha: Any) -> None:
+def shutdown_without_failover(ha: Any) -> None:
     """Stop PostgreSQL without contacting other nodes. This replaces `Ha.shutdown`."""
     ha._async_executor.cancel()
     ha.state_handler.stop(checkpoint=False, stop_timeout=ha.primary_stop_timeout())
 
 
-Value = dict[str, Any]
+RaftValue = dict[str, Any]
 
 
-class Sightings:
+class LocalTtlTracker:
     """Records when this node first saw each value in Patroni's Raft key-value store.
 
     The times come from this node's own monotonic clock, and are used to expire leases.
     """
 
     def __init__(self) -> None:
-        self._seen: dict[str, tuple[Value, float]] = {}
+        self._first_seen: dict[str, tuple[RaftValue, float]] = {}
 
-    def note(self, data: dict[str, Value]) -> None:
+    def record_new_values(self, data: dict[str, RaftValue]) -> None:
         """Record the current time for each new value in the Raft store's contents,
         `data`.
 
@@ -164,23 +166,23 @@ class Sightings:
         equal to the old lease.
         """
         now = time.monotonic()
-        for key in self._seen.keys() - data.keys():
-            del self._seen[key]
+        for key in self._first_seen.keys() - data.keys():
+            del self._first_seen[key]
         for key, value in data.items():
-            if key not in self._seen or self._seen[key][0] is not value:
-                self._seen[key] = (value, now)
+            if key not in self._first_seen or self._first_seen[key][0] is not value:
+                self._first_seen[key] = (value, now)
 
-    def over(self) -> list[tuple[str, Value]]:
+    def expired_items(self) -> list[tuple[str, RaftValue]]:
         """Return the keys and values whose TTL has elapsed."""
         now = time.monotonic()
         return [
             (key, value)
-            for key, (value, since) in self._seen.items()
+            for key, (value, since) in self._first_seen.items()
             if "expire" in value and now - since >= value["expire"] - value["updated"]
         ]
 
 
-SIGHTINGS = Sightings()
+TTL_TRACKER = LocalTtlTracker()
 
 
 def on_tick(store: Any, time_to_wait: float = 0.0) -> None:
@@ -190,8 +192,8 @@ def on_tick(store: Any, time_to_wait: float = 0.0) -> None:
     The Raft leader uses these times to expire leases. Followers record the times too,
     because any follower may become the leader.
     """
-    SIGHTINGS.note(store._KVStoreTTL__data)
-    _TICK(store, time_to_wait)
+    TTL_TRACKER.record_new_values(store._KVStoreTTL__data)
+    _ORIGINAL_ON_TICK(store, time_to_wait)
 
 
 def expire_keys(store: Any) -> None:
@@ -201,15 +203,15 @@ def expire_keys(store: Any) -> None:
     """
     # This dict holds the expired keys whose removal has been proposed through Raft but
     # is not committed yet.
-    asked = store._KVStoreTTL__limb
+    pending_expiry = store._KVStoreTTL__limb
 
-    def agreed(key: str, value: Value, *_: object) -> None:
-        if asked.get(key) is value:
-            del asked[key]
+    def agreed(key: str, value: RaftValue, *_: object) -> None:
+        if pending_expiry.get(key) is value:
+            del pending_expiry[key]
 
-    for key, value in SIGHTINGS.over():
-        if asked.get(key) is not value:
-            asked[key] = value
+    for key, value in TTL_TRACKER.expired_items():
+        if pending_expiry.get(key) is not value:
+            pending_expiry[key] = value
             store._expire(key, value, callback=partial(agreed, key, value))
 
 
@@ -225,9 +227,9 @@ def patch_leases() -> None:
 def apply_patches() -> None:
     """Apply all patches to Patroni in this process."""
     signal.signal(signal.SIGQUIT, on_sigquit)
-    Rewind.pg_rewind = rewind
-    Ha.fetch_nodes_statuses = statuses
-    SyncHandler.set_synchronous_standby_names = name_standbys
+    Rewind.pg_rewind = run_pg_rewind
+    Ha.fetch_nodes_statuses = fetch_node_statuses
+    SyncHandler.set_synchronous_standby_names = set_synchronous_standbys
     patch_leases()
 
 

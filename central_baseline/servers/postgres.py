@@ -12,18 +12,18 @@ from pathlib import Path
 
 import asyncpg
 
-from chandlery.central_baseline.config import Passwords
+from chandlery.central_baseline.config import DatabasePasswords
 from chandlery.central_baseline.db.database import STATEMENT_FAILURES
 from chandlery.central_baseline.db.installation import SCRAM_ITERATIONS, scram_verifier
 from chandlery.central_baseline.db.migrations import migrate
 from chandlery.central_baseline.rungs import DatabaseSize
 from chandlery.central_baseline.servers.binaries import (
     POSTGRES,
-    InstalledServer,
-    find_beside,
+    ThirdPartyServer,
+    find_companion_tool,
 )
 from chandlery.common.processes.children import Command
-from chandlery.common.processes.component import RunJob
+from chandlery.common.processes.component import JobRunner
 
 SUPERUSER = "chandlery"
 DATABASE = "shop"
@@ -37,7 +37,7 @@ SYNC_METHOD = "syncfs"
 
 
 @dataclass(frozen=True)
-class PostgresPlace:
+class PostgresLocation:
     """The folder, log and address of a server."""
 
     folder: Path
@@ -54,7 +54,7 @@ class PostgresPlace:
         return f"postgresql://{role}:{password}@{self.host}:{self.port}/{database}"
 
 
-class PostgresServer(InstalledServer):
+class PostgresServer(ThirdPartyServer):
     """A standalone PostgreSQL server, for topologies without a cluster."""
 
     name = "postgres"
@@ -66,43 +66,45 @@ class PostgresServer(InstalledServer):
 
     def __init__(
         self,
-        place: PostgresPlace,
-        passwords: Passwords,
+        place: PostgresLocation,
+        passwords: DatabasePasswords,
         size: DatabaseSize,
         cores: frozenset[int] | None = None,
         database: str = DATABASE,
     ) -> None:
         self._database = database
-        self._data = place.folder / "data"
+        self._data_dir = place.folder / "data"
         address = f"{place.host}:{place.port}"
-        super().__init__(place.folder, place.log, address, [self._data])
-        self._place = place
+        super().__init__(place.folder, place.log, address, [self._data_dir])
+        self._location = place
         self._passwords = passwords
         self._size = size
         self._cores = cores
 
-    async def prepare(self, run: RunJob) -> None:
+    async def prepare(self, run: JobRunner) -> None:
         """Write the configuration, and initialise the data directory if it is new."""
         await super().prepare(run)
-        if not (self._data / "PG_VERSION").exists():
-            await self._initialise(run)
+        if not (self._data_dir / "PG_VERSION").exists():
+            await self._run_initdb(run)
 
-    def files(self) -> dict[str, str]:
+    def config_files(self) -> dict[str, str]:
         return {
-            "postgresql.conf": settings_text(self._place, self._size),
-            "pg_hba.conf": host_rules(self._place),
+            "postgresql.conf": postgresql_conf_text(self._location, self._size),
+            "pg_hba.conf": pg_hba_config(self._location),
         }
 
     def command(self) -> Command:
         config = f"--config-file={self.folder / 'postgresql.conf'}"
-        command = self.started("-D", str(self._data), config, cores=self._cores)
+        command = self.build_command(
+            "-D", str(self._data_dir), config, cores=self._cores
+        )
         return replace(command, cwd=self.folder, env={"HOME": str(self.folder)})
 
     async def is_ready(self) -> bool:
         """Return True once recovery has ended and the server accepts connections."""
         try:
             connection = await asyncpg.connect(
-                self._dsn_of_superuser("postgres"), timeout=PROBE_TIMEOUT_S
+                self._superuser_dsn("postgres"), timeout=PROBE_TIMEOUT_S
             )
             await connection.close()
         except STATEMENT_FAILURES:
@@ -111,16 +113,18 @@ class PostgresServer(InstalledServer):
 
     async def after_ready(self) -> None:
         """Create or update roles, database and schema."""
-        await set_up_database(self._dsn_of_superuser, self._passwords, self._database)
+        await set_up_database(self._superuser_dsn, self._passwords, self._database)
 
-    def _dsn_of_superuser(self, database: str) -> str:
-        return self._place.dsn(SUPERUSER, self._passwords.superuser, database)
+    def _superuser_dsn(self, database: str) -> str:
+        return self._location.dsn(SUPERUSER, self._passwords.superuser, database)
 
-    async def _initialise(self, run: RunJob) -> None:
-        password_file = self.write("initdb-password", self._passwords.superuser)
+    async def _run_initdb(self, run: JobRunner) -> None:
+        password_file = self.write_config_file(
+            "initdb-password", self._passwords.superuser
+        )
         argv = (
-            str(find_beside(POSTGRES, "initdb")),
-            f"--pgdata={self._data}",
+            str(find_companion_tool(POSTGRES, "initdb")),
+            f"--pgdata={self._data_dir}",
             f"--username={SUPERUSER}",
             f"--pwfile={password_file}",
             "--auth=scram-sha-256",
@@ -135,7 +139,7 @@ class PostgresServer(InstalledServer):
             password_file.unlink()
 
 
-def host_rules(place: PostgresPlace) -> str:
+def pg_hba_config(place: PostgresLocation) -> str:
     """Return a pg_hba.conf that admits only the allowed addresses, with a password."""
     return f"""\
 # TYPE DATABASE USER ADDRESS METHOD
@@ -144,14 +148,15 @@ host replication all {place.clients} scram-sha-256
 """
 
 
-def settings_text(place: PostgresPlace, size: DatabaseSize) -> str:
+def postgresql_conf_text(place: PostgresLocation, size: DatabaseSize) -> str:
     """Return the content of postgresql.conf."""
     return "".join(
-        f"{name} = '{value}'\n" for name, value in settings(place, size).items()
+        f"{name} = '{value}'\n"
+        for name, value in standalone_settings(place, size).items()
     )
 
 
-def settings(place: PostgresPlace, size: DatabaseSize) -> dict[str, str]:
+def standalone_settings(place: PostgresLocation, size: DatabaseSize) -> dict[str, str]:
     """Return all settings that the shop sets explicitly on a standalone server."""
     return {
         "listen_addresses": place.listen or place.host,
@@ -195,7 +200,7 @@ def common_settings(size: DatabaseSize) -> dict[str, str]:
 
 
 async def set_up_database(
-    superuser_dsn: Callable[[str], str], passwords: Passwords, database: str
+    superuser_dsn: Callable[[str], str], passwords: DatabasePasswords, database: str
 ) -> None:
     """Create the shop's database and schema, or the empty database of a user's service.
     `superuser_dsn` returns the superuser's URL for a database name.
@@ -208,14 +213,14 @@ async def set_up_database(
         await migrate(superuser_dsn(DATABASE))
 
 
-async def create_database(dsn: str, passwords: Passwords) -> None:
+async def create_database(dsn: str, passwords: DatabasePasswords) -> None:
     """Create the shop's database and roles on a PostgreSQL server that chandlery
     started.
 
     If the roles already exist, their passwords are reset. For a server that the user
     provides, use the module `db.installation` instead.
     """
-    await _create(dsn, {role: passwords.of(role) for role in ROLES}, DATABASE)
+    await _create(dsn, {role: passwords.for_role(role) for role in ROLES}, DATABASE)
 
 
 async def _create(
@@ -224,10 +229,10 @@ async def _create(
     connection = await asyncpg.connect(dsn)
     try:
         for role, password in passwords.items():
-            known = await connection.fetchval(
+            role_exists = await connection.fetchval(
                 "SELECT 1 FROM pg_roles WHERE rolname = $1", role
             )
-            verb = "ALTER" if known else "CREATE"
+            verb = "ALTER" if role_exists else "CREATE"
             verifier = scram_verifier(password)
             await connection.execute(f"{verb} ROLE {role} LOGIN PASSWORD '{verifier}'")
         exists = await connection.fetchval(

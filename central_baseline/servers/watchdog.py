@@ -28,7 +28,7 @@ from chandlery.central_baseline.servers.patroni_patches import apply_patches
 from chandlery.common.documents import read_json
 
 LOG = logging.getLogger("chandlery.watchdog")
-CHECK_S = 2.0
+CHECK_INTERVAL_S = 2.0
 """The interval between checks, and the timeout of each."""
 SSL_REQUEST = struct.pack("!II", 8, 80877103)
 """A message that PostgreSQL answers without a login, even while it recovers or has no
@@ -36,7 +36,7 @@ free connections.
 """
 
 
-def is_silent(address: tuple[str, int], was_silent: bool) -> bool:
+def is_unresponsive(address: tuple[str, int], was_silent: bool) -> bool:
     """Return True if the kernel accepts a connection but the server does not respond.
 
     A connection timeout repeats the previous result, `was_silent`. Its cause is either
@@ -44,7 +44,7 @@ def is_silent(address: tuple[str, int], was_silent: bool) -> bool:
     """
     is_connected = False
     try:
-        with socket.create_connection(address, CHECK_S) as connection:
+        with socket.create_connection(address, CHECK_INTERVAL_S) as connection:
             is_connected = True
             connection.sendall(SSL_REQUEST)
             connection.recv(1)
@@ -61,18 +61,18 @@ def wait_for_hang(check: Callable[[bool], bool], timeout_s: float) -> None:
     does not look like a hang.
     """
     misses = 0
-    while misses * CHECK_S < timeout_s:
+    while misses * CHECK_INTERVAL_S < timeout_s:
         if not misses:
-            time.sleep(CHECK_S)
+            time.sleep(CHECK_INTERVAL_S)
         misses = misses + 1 if check(misses > 0) else 0
 
 
-def watch(listen: str, data_dir: str, timeout_s: float) -> None:
+def kill_on_hang(listen: str, data_dir: str, timeout_s: float) -> None:
     """Kill the server that listens at this host:port whenever it hangs."""
     host, _, port = listen.rpartition(":")
     address = "127.0.0.1" if host == "0.0.0.0" else host, int(port)
     while True:
-        wait_for_hang(partial(is_silent, address), timeout_s)
+        wait_for_hang(partial(is_unresponsive, address), timeout_s)
         if postmaster := PostmasterProcess.from_pidfile(data_dir):
             LOG.error("PostgreSQL has not responded for %g s; killing it", timeout_s)
             postmaster.signal_kill()
@@ -83,7 +83,7 @@ def main(path: Path) -> None:
     config = read_json(path)
     server, lease_s = config["postgresql"], config["bootstrap"]["dcs"]["ttl"]
     arguments = server["listen"], server["data_dir"], lease_s
-    threading.Thread(target=watch, args=arguments, daemon=True).start()
+    threading.Thread(target=kill_on_hang, args=arguments, daemon=True).start()
     apply_patches()
     run_patroni()
 

@@ -6,14 +6,14 @@ from pathlib import Path
 from chandlery.central_baseline.errors import UsageError
 from chandlery.central_baseline.web.app import run
 from chandlery.central_baseline.web.settings import load_settings
-from chandlery.common.documents import Unreadable
+from chandlery.common.documents import UnreadableInputError
 
 
 def main(path: Path) -> int:
     """Run the web server and return its exit code, which is 2 for invalid settings."""
     try:
         settings = load_settings(path)
-    except (Unreadable, UsageError) as error:
+    except (UnreadableInputError, UsageError) as error:
         print(f"web: {error}", file=sys.stderr)
         return UsageError.exit_code
     run(settings)

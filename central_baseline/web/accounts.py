@@ -11,85 +11,89 @@ from aiohttp import web
 from chandlery.central_baseline.db import accounts
 from chandlery.central_baseline.db.accounts import (
     Account,
-    AccountInUse,
-    NameTaken,
-    login_of,
+    AccountInUseError,
+    NameTakenError,
+    normalize_login,
 )
 from chandlery.central_baseline.web import sessions
 from chandlery.central_baseline.web.messages import (
-    DELIVERY,
-    FLAG,
-    TEXT,
-    Refusal,
-    account_document,
-    answer,
-    hex_of,
-    malformed,
+    BOOLEAN_FIELD,
+    DELIVERY_FIELD,
+    TEXT_FIELD,
+    ApiError,
+    account_to_json,
+    bad_request_error,
+    json_response,
     read_body,
-    shop_refusal,
+    rule_rejection_error,
     text,
+    to_hex,
 )
 from chandlery.central_baseline.web.services import (
     Services,
-    asked_by,
-    reader_of,
+    authenticate_request,
+    choose_request_reader,
     services_of,
 )
 from chandlery.central_baseline.web.sessions import (
-    COOKIE,
+    SESSION_COOKIE,
     csrf_token,
-    not_signed_in,
-    set_cookie,
+    not_signed_in_error,
+    set_session_cookie,
 )
 from chandlery.shop_contract.rules import Party, Reason, Rejected
-from chandlery.shop_contract.rules.orders import delivery_refusal
+from chandlery.shop_contract.rules.orders import delivery_rejection
 
 # Account names may be email addresses, which have at most 254 characters.
-LONGEST_NAME = 254
+MAX_NAME_LENGTH = 254
 # A name may contain letters and digits of any script, and the punctuation used in
 # personal names and email addresses.
-NAME = re.compile(r"[^\W_][^\s!-&(-*,/:-?\[-^`{-~]{2,253}")
+NAME_PATTERN = re.compile(r"[^\W_][^\s!-&(-*,/:-?\[-^`{-~]{2,253}")
 # Accept input of twice the maximum name length. Before Unicode normalization, an
 # accented letter may consist of two code points.
-TYPED_NAME = text(2 * LONGEST_NAME)
-PASSWORD = text(sessions.MAX_CODE_POINTS)
-CREDENTIALS = {"name": TYPED_NAME, "password": PASSWORD}
-NEW_PASSWORD = {**CREDENTIALS, "new_password": PASSWORD}
-ADDRESS = {"delivery": DELIVERY}
-ROLE = {"name": TEXT, "role": TEXT, "enabled": FLAG}
-OFFER = {"name": replace(TEXT, schema={"type": ["string", "null"]}).optional()}
+RAW_NAME_FIELD = text(2 * MAX_NAME_LENGTH)
+PASSWORD_FIELD = text(sessions.MAX_PASSWORD_CODE_POINTS)
+CREDENTIALS_BODY = {"name": RAW_NAME_FIELD, "password": PASSWORD_FIELD}
+NEW_PASSWORD_BODY = {**CREDENTIALS_BODY, "new_password": PASSWORD_FIELD}
+DELIVERY_BODY = {"delivery": DELIVERY_FIELD}
+ROLE_BODY = {"name": TEXT_FIELD, "role": TEXT_FIELD, "enabled": BOOLEAN_FIELD}
+OWNERSHIP_OFFER_BODY = {
+    "name": replace(TEXT_FIELD, schema={"type": ["string", "null"]}).optional()
+}
 
 
 async def register(request: web.Request) -> web.Response:
     """Create a customer account and sign it in."""
     services = services_of(request)
-    body = await read_body(request, CREDENTIALS)
-    name = _new_name(body["name"])
-    encoded = await services.passwords.hash(_new_password(body, "password"))
+    body = await read_body(request, CREDENTIALS_BODY)
+    name = _validate_new_name(body["name"])
+    encoded = await services.passwords.hash(_validate_new_password(body, "password"))
     try:
         account, token = await accounts.register(services.primary, name, encoded)
-    except NameTaken as error:
+    except NameTakenError as error:
         # The error message also suggests signing in. The client may have registered
         # this name successfully in an earlier request, but never received the response.
         message = "choose another name, or sign in if you have just chosen it"
-        raise Refusal(409, "name_taken", message) from error
-    return _signed_in(account, token, 201)
+        raise ApiError(409, "name_taken", message) from error
+    return _login_response(account, token, 201)
 
 
 async def log_in(request: web.Request) -> web.Response:
     """Open a session. A failure does not reveal whether the name exists."""
     services = services_of(request)
-    account = await _authenticate(services, **await read_body(request, CREDENTIALS))
+    account = await _authenticate(
+        services, **await read_body(request, CREDENTIALS_BODY)
+    )
     if account is None:
-        raise not_signed_in("name or password is wrong")
-    return _signed_in(account, await services.sessions.open(account), 200)
+        raise not_signed_in_error("name or password is wrong")
+    return _login_response(account, await services.sessions.open(account), 200)
 
 
 async def log_out(request: web.Request) -> web.Response:
-    services, account = await asked_by(request)
+    services, account = await authenticate_request(request)
     await services.sessions.close(request)
-    await services.sessions.end(account.id)
-    return _signed_out()
+    await services.sessions.evict_and_wait(account.id)
+    return _logout_response()
 
 
 async def change_password(request: web.Request) -> web.Response:
@@ -97,164 +101,170 @@ async def change_password(request: web.Request) -> web.Response:
     sessions of the account.
     """
     services = services_of(request)
-    body = await read_body(request, NEW_PASSWORD)
-    chosen = _new_password(body, "new_password")
+    body = await read_body(request, NEW_PASSWORD_BODY)
+    new_password = _validate_new_password(body, "new_password")
     name, password = body["name"], body["password"]
-    account = await accounts.by_code(services.reads.primary, name, password)
+    account = await accounts.find_by_reset_code(services.reads.primary, name, password)
     account = account or await _authenticate(services, name, password)
     if account is None:
-        raise _wrong_password()
-    encoded = await services.passwords.hash(chosen)
+        raise _wrong_password_error()
+    encoded = await services.passwords.hash(new_password)
     token = await accounts.change_password(services.primary, account.id, encoded)
-    await services.sessions.end(account.id)
-    return _signed_in(account, token, 200)
+    await services.sessions.evict_and_wait(account.id)
+    return _login_response(account, token, 200)
 
 
 async def close_account(request: web.Request) -> web.Response:
     """Close the caller's account permanently."""
-    services, caller = await asked_by(request)
-    body = await read_body(request, {"password": PASSWORD})
+    services, caller = await authenticate_request(request)
+    body = await read_body(request, {"password": PASSWORD_FIELD})
     if await _authenticate(services, caller.name, body["password"]) is None:
-        raise _wrong_password()
+        raise _wrong_password_error()
     try:
         await accounts.close_account(services.primary, caller.id)
-    except AccountInUse as error:
-        raise Refusal(
+    except AccountInUseError as error:
+        raise ApiError(
             409, "account_in_use", f"the account cannot be closed yet: {error}"
         ) from error
-    await services.sessions.end(caller.id)
-    return _signed_out()
+    await services.sessions.evict_and_wait(caller.id)
+    return _logout_response()
 
 
 async def read_profile(request: web.Request) -> web.Response:
-    _, account = await asked_by(request)
-    profile = await accounts.read_profile(reader_of(request, account.id), account.id)
-    document = account_document(account)
-    document["delivery"] = hex_of(profile.delivery) if profile.delivery else None
+    _, account = await authenticate_request(request)
+    profile = await accounts.read_profile(
+        choose_request_reader(request, account.id), account.id
+    )
+    document = account_to_json(account)
+    document["delivery"] = to_hex(profile.delivery) if profile.delivery else None
     document["version"] = profile.version
-    return answer(document)
+    return json_response(document)
 
 
 async def change_delivery(request: web.Request) -> web.Response:
-    services, account = await asked_by(request)
-    delivery = (await read_body(request, ADDRESS))["delivery"]
-    refusal = delivery_refusal(delivery)
+    services, account = await authenticate_request(request)
+    delivery = (await read_body(request, DELIVERY_BODY))["delivery"]
+    refusal = delivery_rejection(delivery)
     if refusal is not None:
-        raise shop_refusal(refusal)
+        raise rule_rejection_error(refusal)
     version = await accounts.change_delivery(services.primary, account.id, delivery)
     if version is None:
-        raise not_signed_in("this account has been closed")
-    return answer({"version": version})
+        raise not_signed_in_error("this account has been closed")
+    return json_response({"version": version})
 
 
-async def read_owed(request: web.Request) -> web.Response:
-    _, account = await asked_by(request)
-    owed = await accounts.read_owed(reader_of(request, account.id), account)
-    return answer({"amount": str(owed)})
+async def read_amount_owed(request: web.Request) -> web.Response:
+    _, account = await authenticate_request(request)
+    amount_owed = await accounts.read_amount_owed(
+        choose_request_reader(request, account.id), account
+    )
+    return json_response({"amount": str(amount_owed)})
 
 
 async def withdraw(request: web.Request) -> web.Response:
     """Pay out what the shop owes the caller."""
-    services, account = await asked_by(request)
+    services, account = await authenticate_request(request)
     amount = await accounts.withdraw(services.primary, account)
     if amount == 0:
-        raise shop_refusal(Reason.NOTHING_OWED)
-    return answer({"amount": str(amount)})
+        raise rule_rejection_error(Reason.NOTHING_OWED)
+    return json_response({"amount": str(amount)})
 
 
 async def _authenticate(services: Services, name: str, password: str) -> Account | None:
     """Return the account if both name and password are correct, or else None."""
-    found = await accounts.by_name(services.reads.primary, name)
-    account, encoded = found or (None, None)
-    right = await services.passwords.matches(login_of(name), password, encoded)
+    credentials = await accounts.find_by_name(services.reads.primary, name)
+    account, encoded = credentials or (None, None)
+    right = await services.passwords.matches(normalize_login(name), password, encoded)
     return account if right else None
 
 
-def _wrong_password() -> Refusal:
-    return Refusal(403, "wrong_password", "name, password or code is wrong")
+def _wrong_password_error() -> ApiError:
+    return ApiError(403, "wrong_password", "name, password or code is wrong")
 
 
-def _new_name(typed: str) -> str:
+def _validate_new_name(typed: str) -> str:
     """Normalize and validate the name of a new account.
 
     Normalization is needed because keyboards may add a trailing space, or encode the
     same letter in different ways.
     """
     name = unicodedata.normalize("NFKC", typed).strip()
-    if not NAME.fullmatch(name) or not name.isprintable():
-        raise malformed(
-            f"'name' must be 3 to {LONGEST_NAME} letters, digits or . _ - + @ ' "
+    if not NAME_PATTERN.fullmatch(name) or not name.isprintable():
+        raise bad_request_error(
+            f"'name' must be 3 to {MAX_NAME_LENGTH} letters, digits or . _ - + @ ' "
             "without spaces, such as an email address"
         )
     return name
 
 
-def _new_password(body: dict[str, str], field: str) -> str:
+def _validate_new_password(body: dict[str, str], field: str) -> str:
     password = body[field]
-    shortest, longest = sessions.MIN_LENGTH, sessions.MAX_LENGTH
+    shortest, longest = sessions.MIN_PASSWORD_LENGTH, sessions.MAX_PASSWORD_LENGTH
     if not shortest <= len(unicodedata.normalize("NFC", password)) <= longest:
-        raise malformed(f"'{field}' must have {shortest} to {longest} characters")
+        raise bad_request_error(
+            f"'{field}' must have {shortest} to {longest} characters"
+        )
     return password
 
 
-def _signed_out() -> web.Response:
+def _logout_response() -> web.Response:
     response = web.Response(status=204)
-    response.del_cookie(COOKIE, path="/")
+    response.del_cookie(SESSION_COOKIE, path="/")
     return response
 
 
-def _signed_in(account: Account, token: str, status: int) -> web.Response:
-    document = account_document(account)
+def _login_response(account: Account, token: str, status: int) -> web.Response:
+    document = account_to_json(account)
     document.update(token=token, csrf_token=csrf_token(token))
-    response = answer(document, status)
-    set_cookie(response, token)
+    response = json_response(document, status)
+    set_session_cookie(response, token)
     return response
 
 
 async def set_role(request: web.Request) -> web.Response:
     """Grant or revoke an account's staff role: moulder (candle maker) or courier."""
-    services = await owners_of(request)
-    name, role, enabled = (await read_body(request, ROLE)).values()
+    services = await require_owner(request)
+    name, role, enabled = (await read_body(request, ROLE_BODY)).values()
     if role not in {Party.MOULDER, Party.COURIER}:
-        raise malformed("'role' must be moulder or courier")
+        raise bad_request_error("'role' must be moulder or courier")
     account = await accounts.change_role(services.primary, name, Party(role), enabled)
     if account is None:
-        raise shop_refusal(Reason.INVALID_ACCOUNT)
-    services.sessions.forget(account.id)
-    return answer(account_document(account))
+        raise rule_rejection_error(Reason.INVALID_ACCOUNT)
+    services.sessions.evict_account(account.id)
+    return json_response(account_to_json(account))
 
 
-async def offer_shop(request: web.Request) -> web.Response:
+async def offer_ownership(request: web.Request) -> web.Response:
     """Offer the shop's ownership to the account named in the request body. If the name
     is null, withdraw the pending offer.
     """
-    services, account = await asked_by(request)
-    name = (await read_body(request, OFFER))["name"]
-    refused = await accounts.offer_shop(services.primary, account, name)
+    services, account = await authenticate_request(request)
+    name = (await read_body(request, OWNERSHIP_OFFER_BODY))["name"]
+    refused = await accounts.offer_ownership(services.primary, account, name)
     if refused is not None:
-        raise shop_refusal(refused.reason)
-    return answer({"offered_to": name})
+        raise rule_rejection_error(refused.reason)
+    return json_response({"offered_to": name})
 
 
-async def accept_shop(request: web.Request) -> web.Response:
+async def accept_ownership(request: web.Request) -> web.Response:
     """Accept an offer of the shop's ownership."""
-    services, account = await asked_by(request)
-    accepted = await accounts.accept_shop(services.primary, account)
+    services, account = await authenticate_request(request)
+    accepted = await accounts.accept_ownership(services.primary, account)
     if isinstance(accepted, Rejected):
-        raise shop_refusal(accepted.reason)
+        raise rule_rejection_error(accepted.reason)
     owner, former = accepted
     for number in (owner.id, former):
-        services.sessions.forget(number)
-    return answer(account_document(owner))
+        services.sessions.evict_account(number)
+    return json_response(account_to_json(owner))
 
 
-async def owners_of(request: web.Request) -> Services:
+async def require_owner(request: web.Request) -> Services:
     """Check that the caller owns the shop, and return the web server's `Services`
     object.
 
     Raises a Refusal (an HTTP error response) if the caller is not an owner.
     """
-    services, account = await asked_by(request)
+    services, account = await authenticate_request(request)
     if Party.OWNER not in account.roles:
-        raise shop_refusal(Reason.NOT_AUTHORIZED)
+        raise rule_rejection_error(Reason.NOT_AUTHORIZED)
     return services

@@ -36,57 +36,65 @@ from chandlery.central_baseline.db.database import (
     Database,
     ReadRouter,
 )
-from chandlery.central_baseline.db.migrations import is_behind
-from chandlery.central_baseline.shop.catalogue_view import Cache, CatalogueView
-from chandlery.central_baseline.shop.selling import Seller
+from chandlery.central_baseline.db.migrations import has_pending_migrations
+from chandlery.central_baseline.shop.catalogue_view import (
+    CatalogueView,
+    ReadThroughCache,
+)
+from chandlery.central_baseline.shop.selling import OrderService
 from chandlery.central_baseline.web import openapi, operating
-from chandlery.central_baseline.web.listener import Listener
+from chandlery.central_baseline.web.listener import TcpListener
 from chandlery.central_baseline.web.messages import (
-    MAX_BATCH_BODY,
-    draw_catalogue,
-    take_stock,
+    MAX_BATCH_BODY_BYTES,
+    serialize_catalogue,
+    subtract_stock,
 )
 from chandlery.central_baseline.web.services import (
-    SERVICES,
-    WRITTEN,
+    LAST_WRITE_HEADER,
+    SERVICES_KEY,
     AccessLog,
     Services,
-    around,
+    request_middleware,
     services_of,
 )
-from chandlery.central_baseline.web.sessions import Passwords, Sessions
+from chandlery.central_baseline.web.sessions import PasswordVerifier, SessionStore
 from chandlery.central_baseline.web.settings import WebSettings
-from chandlery.common.pages import SECURITY, File, file_response, published_page
+from chandlery.common.pages import (
+    SECURITY,
+    StaticFile,
+    file_response,
+    load_static_files,
+)
 
 KEEP_ALIVE_S = 75.0
-BACKLOG = 1024
-SHUTDOWN_S = 10.0
+LISTEN_BACKLOG = 1024
+SHUTDOWN_TIMEOUT_S = 10.0
 SCHEMA_POLL_S = 0.5
 
 
 def public_app(services: Services) -> web.Application:
     """Build the application with the public routes."""
-    app = _application(services, MAX_BATCH_BODY)
+    app = _base_application(services, MAX_BATCH_BODY_BYTES)
     openapi.add_routes(app.router)
     if origins := services.settings.page.get("entrances"):
-        open_to_origins(app, origins)
-    add_pages(app)
+        enable_cors(app, origins)
+    add_storefront_routes(app)
     return app
 
 
 def admin_app(services: Services) -> web.Application:
     """Build the application with the operator's private routes."""
-    app = _application(services, operating.MAX_BODY)
+    app = _base_application(services, operating.MAX_BODY_BYTES)
     openapi.add_routes(app.router, api=False)
     operating.add_admin_routes(app.router)
     return app
 
 
-def _application(services: Services, max_body: int) -> web.Application:
-    app = web.Application(middlewares=[around], client_max_size=max_body)
+def _base_application(services: Services, max_body: int) -> web.Application:
+    app = web.Application(middlewares=[request_middleware], client_max_size=max_body)
     if services.settings.access_key is not None:
         app.middlewares.append(operating.require_access_key)
-    app[SERVICES] = services
+    app[SERVICES_KEY] = services
     return app
 
 
@@ -104,16 +112,16 @@ def make_services(settings: WebSettings) -> Services:
         for replica in settings.replica_dsns
     ]
     reads = ReadRouter(reading, replicas)
-    cache = Cache(settings.cache_address)
+    cache = ReadThroughCache(settings.cache_address)
     return Services(
         settings,
         primary,
         reads,
-        Seller(primary),
-        Sessions(primary, reads),
-        Passwords(),
+        OrderService(primary),
+        SessionStore(primary, reads),
+        PasswordVerifier(),
         cache,
-        CatalogueView(reads, cache, draw_catalogue, take_stock),
+        CatalogueView(reads, cache, serialize_catalogue, subtract_stock),
         AccessLog(sys.stderr.buffer),
     )
 
@@ -121,21 +129,23 @@ def make_services(settings: WebSettings) -> Services:
 async def serve(settings: WebSettings) -> None:
     """Serve HTTP requests until SIGTERM or SIGINT, and then shut down gracefully."""
     services = make_services(settings)
-    services.metrics.watch_cache(services.cache)
+    services.metrics.export_cache_counters(services.cache)
     services.is_behind = True
     background = asyncio.gather(
-        services.reads.watch(), services.catalogue.keep(), _follow_schema(services)
+        services.reads.monitor_replicas(),
+        services.catalogue.refresh_fallback_loop(),
+        _monitor_after_migration(services),
     )
     async with (
-        listening(
+        serve_app(
             public_app(services), settings.host, settings.port, settings.share_port
         ),
-        listening(admin_app(services), settings.admin_host, settings.admin_port),
+        serve_app(admin_app(services), settings.admin_host, settings.admin_port),
     ):
         # Freeze the startup objects, so that full garbage collections do not rescan all
         # imported modules.
         gc.freeze()
-        drain_s = await _until_told(settings.drain_s, background)
+        drain_s = await _wait_for_shutdown_signal(settings.drain_s, background)
         services.draining = True
         await asyncio.sleep(drain_s)
     background.cancel()
@@ -148,23 +158,25 @@ async def serve(settings: WebSettings) -> None:
         await background
 
 
-async def _follow_schema(services: Services) -> None:
-    await join_rotation(services)
-    await services.sessions.watch()
+async def _monitor_after_migration(services: Services) -> None:
+    await wait_for_current_schema(services)
+    await services.sessions.poll_periodically()
 
 
-async def join_rotation(services: Services) -> None:
+async def wait_for_current_schema(services: Services) -> None:
     """Wait until the database schema is up to date, and then let /health succeed.
 
     During a rolling update, a new web server may start before the schema migration has
     finished. Its failing health check keeps traffic on the old servers until then.
     """
     while services.is_behind:
-        services.is_behind = await is_behind(services.reads.primary)
+        services.is_behind = await has_pending_migrations(services.reads.primary)
         await asyncio.sleep(SCHEMA_POLL_S if services.is_behind else 0)
 
 
-async def _until_told(drain_s: float, background: asyncio.Future[Any]) -> float:
+async def _wait_for_shutdown_signal(
+    drain_s: float, background: asyncio.Future[Any]
+) -> float:
     """Wait for a shutdown signal, and return how many more seconds to serve requests.
 
     The delay lets the load balancer move traffic to other servers.
@@ -174,20 +186,20 @@ async def _until_told(drain_s: float, background: asyncio.Future[Any]) -> float:
     restarts it.
     """
     loop = asyncio.get_running_loop()
-    told: asyncio.Queue[float] = asyncio.Queue()
+    stop_requests: asyncio.Queue[float] = asyncio.Queue()
 
-    def on_done(ended: asyncio.Future[Any]) -> None:
-        if not ended.cancelled() and ended.exception() is not None:
-            told.put_nowait(drain_s)
+    def on_done(finished: asyncio.Future[Any]) -> None:
+        if not finished.cancelled() and finished.exception() is not None:
+            stop_requests.put_nowait(drain_s)
 
     background.add_done_callback(on_done)
-    loop.add_signal_handler(signal.SIGTERM, told.put_nowait, drain_s)
-    loop.add_signal_handler(signal.SIGINT, told.put_nowait, 0.0)
-    return await told.get()
+    loop.add_signal_handler(signal.SIGTERM, stop_requests.put_nowait, drain_s)
+    loop.add_signal_handler(signal.SIGINT, stop_requests.put_nowait, 0.0)
+    return await stop_requests.get()
 
 
 @contextlib.asynccontextmanager
-async def listening(
+async def serve_app(
     app: web.Application, host: str, port: int, share_port: bool = False
 ) -> AsyncIterator[None]:
     """Serve an application during the block. On exit, finish requests in progress."""
@@ -195,11 +207,11 @@ async def listening(
         app,
         access_log=None,
         keepalive_timeout=KEEP_ALIVE_S,
-        shutdown_timeout=SHUTDOWN_S,
+        shutdown_timeout=SHUTDOWN_TIMEOUT_S,
     )
     await runner.setup()
     assert runner.server is not None, "setup() has created it"
-    listener = Listener(runner.server, host, port, share_port, BACKLOG)
+    listener = TcpListener(runner.server, host, port, share_port, LISTEN_BACKLOG)
     try:
         yield
     finally:
@@ -213,91 +225,91 @@ def run(settings: WebSettings) -> None:
     uvloop.run(serve(settings))
 
 
-HEADERS = {
+STATIC_HEADERS = {
     "Cache-Control": (
         "public, max-age=60, stale-while-revalidate=600, stale-if-error=86400"
     ),
     "Referrer-Policy": "same-origin",
     **SECURITY,
 }
-POLICY = "Content-Security-Policy"
-PAGES = web.AppKey("pages", Mapping[str, File])
+CSP_HEADER = "Content-Security-Policy"
+STATIC_FILES_KEY = web.AppKey("pages", Mapping[str, StaticFile])
 
 
-def add_pages(app: web.Application) -> None:
+def add_storefront_routes(app: web.Application) -> None:
     """Add the storefront's routes: `/`, `/worker.js` and `/static/PATH`."""
-    app[PAGES] = published_page("shop")
-    app.router.add_get("/", front_page)
-    app.router.add_get("/worker.js", page_worker)
-    app.router.add_get("/static/config.json", page_config)
-    app.router.add_get("/static/{path:.+}", static_file)
+    app[STATIC_FILES_KEY] = load_static_files("shop")
+    app.router.add_get("/", serve_index)
+    app.router.add_get("/worker.js", serve_worker_script)
+    app.router.add_get("/static/config.json", serve_storefront_config)
+    app.router.add_get("/static/{path:.+}", serve_static_file)
 
 
-async def front_page(request: web.Request) -> web.Response:
-    return _page(request, "index.html")
+async def serve_index(request: web.Request) -> web.Response:
+    return _static_response(request, "index.html")
 
 
-async def page_worker(request: web.Request) -> web.Response:
-    return _page(request, "worker.js")
+async def serve_worker_script(request: web.Request) -> web.Response:
+    return _static_response(request, "worker.js")
 
 
-async def static_file(request: web.Request) -> web.Response:
-    return _page(request, "static/" + request.match_info["path"])
+async def serve_static_file(request: web.Request) -> web.Response:
+    return _static_response(request, "static/" + request.match_info["path"])
 
 
-async def page_config(request: web.Request) -> web.Response:
+async def serve_storefront_config(request: web.Request) -> web.Response:
     """Serve the storefront's config.json. CDN caches may store it, because it is the
     same for every client and every web server.
     """
     return web.Response(
         body=orjson.dumps(services_of(request).settings.page),
         content_type="application/json",
-        headers=HEADERS,
+        headers=STATIC_HEADERS,
     )
 
 
-def _page(request: web.Request, name: str) -> web.Response:
-    file = request.app[PAGES].get(name)
+def _static_response(request: web.Request, name: str) -> web.Response:
+    file = request.app[STATIC_FILES_KEY].get(name)
     if file is None:
         raise web.HTTPNotFound
-    return file_response(request, file, headers_of(request, file))
+    return file_response(request, file, static_file_headers(request, file))
 
 
-def headers_of(request: web.Request, file: File) -> Mapping[str, str]:
+def static_file_headers(request: web.Request, file: StaticFile) -> Mapping[str, str]:
     """Return the HTTP headers for a static file.
 
     The Content-Security-Policy header allows the file's inline scripts and styles. It
     also allows requests to the shop's other public origins, for failover.
     """
-    entrances = services_of(request).settings.page.get("entrances")
-    asked = f"connect-src 'self' {' '.join(entrances)}" if entrances else ""
-    policy = "; ".join(filter(None, (SECURITY[POLICY], file.policy, asked)))
-    return {**HEADERS, POLICY: policy}
+    entry_points = services_of(request).settings.page.get("entrances")
+    connect_src = f"connect-src 'self' {' '.join(entry_points)}" if entry_points else ""
+    policy = "; ".join(filter(None, (SECURITY[CSP_HEADER], file.policy, connect_src)))
+    return {**STATIC_HEADERS, CSP_HEADER: policy}
 
 
-API = "/api/"
-PREFLIGHT = {
+API_PREFIX = "/api/"
+CORS_PREFLIGHT_HEADERS = {
     "Access-Control-Allow-Methods": "GET, POST, PUT, DELETE",
-    "Access-Control-Allow-Headers": f"Authorization, Content-Type, {WRITTEN}",
+    "Access-Control-Allow-Headers": f"Authorization, Content-Type, {LAST_WRITE_HEADER}",
     "Access-Control-Max-Age": "600",
 }
 
 
-def open_to_origins(app: web.Application, origins: Iterable[str]) -> None:
+def enable_cors(app: web.Application, origins: Iterable[str]) -> None:
     """Enable CORS for these origins on the API routes that are already registered."""
-    known = frozenset(origins)
+    allowed_origins = frozenset(origins)
 
     async def preflight(request: web.Request) -> web.Response:
-        return web.Response(status=204, headers=PREFLIGHT)
+        return web.Response(status=204, headers=CORS_PREFLIGHT_HEADERS)
 
-    async def let_read(request: web.Request, answer: web.StreamResponse) -> None:
+    async def allow_origin(request: web.Request, answer: web.StreamResponse) -> None:
         origin = request.headers.get("Origin")
-        if origin in known and request.path.startswith(API):
+        if origin in allowed_origins and request.path.startswith(API_PREFIX):
             answer.headers["Access-Control-Allow-Origin"] = str(origin)
-            answer.headers["Access-Control-Expose-Headers"] = WRITTEN
+            answer.headers["Access-Control-Expose-Headers"] = LAST_WRITE_HEADER
 
     for resource in app.router.resources():
-        if resource.canonical.startswith(API):
+        if resource.canonical.startswith(API_PREFIX):
             assert isinstance(resource, web.Resource)
             resource.add_route("OPTIONS", preflight)
-    app.on_response_prepare.append(let_read)
+    app.on_response_prepare.append(allow_origin)

@@ -11,79 +11,95 @@ from aiohttp import web
 
 from chandlery.central_baseline.db import catalogue
 from chandlery.central_baseline.db.catalogue import IdempotencyKey
-from chandlery.central_baseline.db.database import NOBODY, Readable
-from chandlery.central_baseline.shop.catalogue_view import CatalogueAnswer
-from chandlery.central_baseline.web.accounts import owners_of
+from chandlery.central_baseline.db.database import ANONYMOUS_ACCOUNT_ID, DatabaseReader
+from chandlery.central_baseline.shop.catalogue_view import CatalogueResponse
+from chandlery.central_baseline.web.accounts import require_owner
 from chandlery.central_baseline.web.messages import (
-    AMOUNT,
-    DESIGN,
-    FLAG,
-    REFERENCE,
-    TEXT,
-    WHOLE,
-    answer,
-    catalogue_from,
-    malformed,
-    objects,
+    AMOUNT_FIELD,
+    BOOLEAN_FIELD,
+    DESIGN_FIELD,
+    INTEGER_FIELD,
+    REFERENCE_FIELD,
+    TEXT_FIELD,
+    bad_request_error,
+    catalogue_from_json,
+    json_response,
+    object_list_field,
     read_body,
-    shop_refusal,
-    sku_document,
+    rule_rejection_error,
+    sku_to_json,
 )
 from chandlery.central_baseline.web.services import (
     Services,
+    seconds_since_last_write,
     services_of,
-    written_ago_s,
 )
-from chandlery.central_baseline.web.sessions import ACCOUNT
+from chandlery.central_baseline.web.sessions import ACCOUNT_ID_KEY
 from chandlery.shop_contract.rules import Catalogue, Rejected, quote
 from chandlery.shop_contract.rules.catalogue import OptionKind
-from chandlery.shop_contract.rules.reasons import MAX_CHANGES
+from chandlery.shop_contract.rules.reasons import MAX_CHANGES_PER_CALL
 
-QUOTE = {"design": DESIGN, "quantity": WHOLE, "maximum_price": AMOUNT.optional()}
+QUOTE_BODY = {
+    "design": DESIGN_FIELD,
+    "quantity": INTEGER_FIELD,
+    "maximum_price": AMOUNT_FIELD.optional(),
+}
 # Maximum number of price or stock changes that are parsed from one request. The
-# business rules later enforce a lower limit, `MAX_CHANGES`.
+# business rules later enforce a lower limit, `MAX_CHANGES_PER_CALL`.
 MAX_ENTRIES = 200
-STOCK = {
-    "changes": objects({"design": DESIGN, "change": WHOLE}, MAX_ENTRIES, MAX_CHANGES),
-    "reference": REFERENCE.optional(),
+STOCK_BODY = {
+    "changes": object_list_field(
+        {"design": DESIGN_FIELD, "change": INTEGER_FIELD},
+        MAX_ENTRIES,
+        MAX_CHANGES_PER_CALL,
+    ),
+    "reference": REFERENCE_FIELD.optional(),
 }
-PRICES = {
-    "prices": objects({"design": DESIGN, "price": AMOUNT}, MAX_ENTRIES, MAX_CHANGES)
+PRICES_BODY = {
+    "prices": object_list_field(
+        {"design": DESIGN_FIELD, "price": AMOUNT_FIELD},
+        MAX_ENTRIES,
+        MAX_CHANGES_PER_CALL,
+    )
 }
-OPTION = {"kind": TEXT, "name": TEXT, "reference": REFERENCE.optional()}
-PAUSED = {"paused": FLAG}
+OPTION_BODY = {
+    "kind": TEXT_FIELD,
+    "name": TEXT_FIELD,
+    "reference": REFERENCE_FIELD.optional(),
+}
+PAUSED_BODY = {"paused": BOOLEAN_FIELD}
 # Number of entries in two LRU caches, which are keyed by the serialized catalogue. One
 # cache holds the HTTP headers, and the other holds the parsed catalogue. Normally only
 # two catalogue versions are in use at a time.
-DOCUMENTS = 8
+DOCUMENT_CACHE_SIZE = 8
 
 
 async def read_catalogue(request: web.Request) -> web.Response:
     """Return the catalogue: the available shapes, sizes and scents, and each design's
     price and stock. Return status 304 if the client's ETag is current.
     """
-    shown = await _shown(request)
-    headers = headers_of(shown.document)
-    known = request.if_none_match or ()
-    if any(f'"{tag.value}"' == headers["ETag"] or tag.value == "*" for tag in known):
-        return _with_age(web.Response(status=304, headers=headers), shown)
-    return _with_age(web.Response(body=shown.document, headers=headers), shown)
+    shown = await _fetch_catalogue(request)
+    headers = catalogue_headers(shown.document)
+    etags = request.if_none_match or ()
+    if any(f'"{tag.value}"' == headers["ETag"] or tag.value == "*" for tag in etags):
+        return _add_age_header(web.Response(status=304, headers=headers), shown)
+    return _add_age_header(web.Response(body=shown.document, headers=headers), shown)
 
 
 async def quote_design(request: web.Request) -> web.Response:
     """Return the current price of a design, without reserving stock."""
-    body = await read_body(request, QUOTE)
-    shown = await _shown(request)
-    sku = _catalogue_in(shown.document).sku(body.pop("design"))
+    body = await read_body(request, QUOTE_BODY)
+    shown = await _fetch_catalogue(request)
+    sku = _parse_catalogue_json(shown.document).sku(body.pop("design"))
     quoted = quote(sku, **body)
     if isinstance(quoted, Rejected):
-        raise shop_refusal(quoted.reason)
-    said = {"unit_price": str(quoted.unit_price), "total": str(quoted.total)}
-    return _with_age(answer(said), shown)
+        raise rule_rejection_error(quoted.reason)
+    quote_fields = {"unit_price": str(quoted.unit_price), "total": str(quoted.total)}
+    return _add_age_header(json_response(quote_fields), shown)
 
 
-@lru_cache(DOCUMENTS)
-def headers_of(document: bytes) -> Mapping[str, str]:
+@lru_cache(DOCUMENT_CACHE_SIZE)
+def catalogue_headers(document: bytes) -> Mapping[str, str]:
     """Return the response headers for an encoded catalogue."""
     etag = hashlib.blake2b(document, digest_size=12).hexdigest()
     return MappingProxyType(
@@ -96,28 +112,32 @@ def headers_of(document: bytes) -> Mapping[str, str]:
     )
 
 
-@lru_cache(DOCUMENTS)
-def _catalogue_in(document: bytes) -> Catalogue:
-    return catalogue_from(orjson.loads(document))
+@lru_cache(DOCUMENT_CACHE_SIZE)
+def _parse_catalogue_json(document: bytes) -> Catalogue:
+    return catalogue_from_json(orjson.loads(document))
 
 
-def reader_for(services: Services, written_ago_s: float | None = None) -> Readable:
+def choose_catalogue_reader(
+    services: Services, written_ago_s: float | None = None
+) -> DatabaseReader:
     """Choose the primary database or a replica for reading the catalogue.
 
     If there is a cache server, prefer the primary. A catalogue from a lagging replica
     would already be out of date when it enters the cache.
     """
-    if services.cache.is_used:
-        return services.reads.newest()
-    return services.reads.reader(NOBODY, written_ago_s)
+    if services.cache.is_enabled:
+        return services.reads.freshest_reader()
+    return services.reads.choose_reader(ANONYMOUS_ACCOUNT_ID, written_ago_s)
 
 
-async def _shown(request: web.Request) -> CatalogueAnswer:
-    services, ago_s = services_of(request), written_ago_s(request)
-    return await services.catalogue.shared(reader_for(services, ago_s), ago_s)
+async def _fetch_catalogue(request: web.Request) -> CatalogueResponse:
+    services, ago_s = services_of(request), seconds_since_last_write(request)
+    return await services.catalogue.read_coalesced(
+        choose_catalogue_reader(services, ago_s), ago_s
+    )
 
 
-def _with_age(response: web.Response, shown: CatalogueAnswer) -> web.Response:
+def _add_age_header(response: web.Response, shown: CatalogueResponse) -> web.Response:
     """Add an Age header if the catalogue may be stale because of a database outage."""
     if shown.age_s is not None:
         response.headers["Age"] = str(math.ceil(shown.age_s))
@@ -126,51 +146,55 @@ def _with_age(response: web.Response, shown: CatalogueAnswer) -> web.Response:
 
 async def change_stock(request: web.Request) -> web.Response:
     """Apply relative changes to stock levels."""
-    services = await owners_of(request)
-    body = await read_body(request, STOCK)
+    services = await require_owner(request)
+    body = await read_body(request, STOCK_BODY)
     changes = [(entry["design"], entry["change"]) for entry in body["changes"]]
-    once = _once(request, body["reference"])
+    once = _idempotency_key(request, body["reference"])
     changed = await catalogue.change_stock(services.primary, changes, once)
     if isinstance(changed, Rejected):
-        raise shop_refusal(changed.reason)
-    await services.catalogue.forget()
-    return answer({"skus": [sku_document(sku) for sku in changed]})
+        raise rule_rejection_error(changed.reason)
+    await services.catalogue.invalidate()
+    return json_response({"skus": [sku_to_json(sku) for sku in changed]})
 
 
 async def change_prices(request: web.Request) -> web.Response:
-    services = await owners_of(request)
-    body = await read_body(request, PRICES)
+    services = await require_owner(request)
+    body = await read_body(request, PRICES_BODY)
     prices = [(entry["design"], entry["price"]) for entry in body["prices"]]
     version = await catalogue.change_prices(services.primary, prices)
     if isinstance(version, Rejected):
-        raise shop_refusal(version.reason)
-    await services.catalogue.forget()
-    return answer({"version": version})
+        raise rule_rejection_error(version.reason)
+    await services.catalogue.invalidate()
+    return json_response({"version": version})
 
 
 async def add_option(request: web.Request) -> web.Response:
-    services = await owners_of(request)
-    body = await read_body(request, OPTION)
+    services = await require_owner(request)
+    body = await read_body(request, OPTION_BODY)
     try:
         kind = OptionKind(body["kind"])
     except ValueError as error:
-        raise malformed(f"'kind' must be one of {', '.join(OptionKind)}") from error
-    name, once = body["name"], _once(request, body["reference"])
+        raise bad_request_error(
+            f"'kind' must be one of {', '.join(OptionKind)}"
+        ) from error
+    name, once = body["name"], _idempotency_key(request, body["reference"])
     version = await catalogue.change_options(services.primary, kind, name, once)
     if isinstance(version, Rejected):
-        raise shop_refusal(version.reason)
-    await services.catalogue.forget()
-    return answer({"version": version})
+        raise rule_rejection_error(version.reason)
+    await services.catalogue.invalidate()
+    return json_response({"version": version})
 
 
 async def set_paused(request: web.Request) -> web.Response:
-    services = await owners_of(request)
-    paused = (await read_body(request, PAUSED))["paused"]
+    services = await require_owner(request)
+    paused = (await read_body(request, PAUSED_BODY))["paused"]
     await catalogue.set_paused(services.primary, paused)
-    await services.catalogue.forget()
-    return answer({"paused": paused})
+    await services.catalogue.invalidate()
+    return json_response({"paused": paused})
 
 
-def _once(request: web.Request, reference: bytes | None) -> IdempotencyKey | None:
+def _idempotency_key(
+    request: web.Request, reference: bytes | None
+) -> IdempotencyKey | None:
     """Return the idempotency key of a change, or None if the request has none."""
-    return IdempotencyKey(request[ACCOUNT], reference) if reference else None
+    return IdempotencyKey(request[ACCOUNT_ID_KEY], reference) if reference else None

@@ -10,13 +10,13 @@ import logging
 import socket
 from collections.abc import Callable
 
-RETRY_S = 1.0
+ACCEPT_RETRY_S = 1.0
 """Seconds before accepting again after the process ran out of file descriptors."""
 
 LOG = logging.getLogger("chandlery.web")
 
 
-class Listener:
+class TcpListener:
     """Listens on every address of a host until `close` is called. Its constructor
     raises OSError if an address cannot be bound.
     """
@@ -32,19 +32,19 @@ class Listener:
         self._backlog = backlog
         self._make_protocol = make_protocol
         self._loop = asyncio.get_running_loop()
-        self._opening: set[asyncio.Task[None]] = set()
-        found = socket.getaddrinfo(
+        self._setup_tasks: set[asyncio.Task[None]] = set()
+        addrinfos = socket.getaddrinfo(
             host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
         self._sockets = [
             socket.create_server(
                 address, family=family, backlog=backlog, reuse_port=share_port
             )
-            for family, _, _, _, address in dict.fromkeys(found)
+            for family, _, _, _, address in dict.fromkeys(addrinfos)
         ]
         for listening in self._sockets:
             listening.setblocking(False)
-            self._watch(listening)
+            self._start_accepting(listening)
 
     async def close(self) -> None:
         """Stop listening; accepted connections stay open."""
@@ -52,9 +52,9 @@ class Listener:
             self._loop.remove_reader(listening)
             listening.close()
         self._sockets = []
-        await asyncio.gather(*self._opening)
+        await asyncio.gather(*self._setup_tasks)
 
-    def _watch(self, listening: socket.socket) -> None:
+    def _start_accepting(self, listening: socket.socket) -> None:
         if listening in self._sockets:
             self._loop.add_reader(listening, self._accept, listening)
 
@@ -67,13 +67,13 @@ class Listener:
             except OSError as error:
                 LOG.warning("cannot accept connections: %s", error.strerror)
                 self._loop.remove_reader(listening)
-                self._loop.call_later(RETRY_S, self._watch, listening)
+                self._loop.call_later(ACCEPT_RETRY_S, self._start_accepting, listening)
                 return
-            task = self._loop.create_task(self._open(client))
-            self._opening.add(task)
-            task.add_done_callback(self._opening.discard)
+            task = self._loop.create_task(self._set_up_connection(client))
+            self._setup_tasks.add(task)
+            task.add_done_callback(self._setup_tasks.discard)
 
-    async def _open(self, client: socket.socket) -> None:
+    async def _set_up_connection(self, client: socket.socket) -> None:
         try:
             await self._loop.connect_accepted_socket(self._make_protocol, client)
         except OSError:

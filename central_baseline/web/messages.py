@@ -2,8 +2,8 @@
 
 Request bodies are parsed into typed values with size limits. Unknown fields are
 rejected, and so are floats and booleans where an integer is expected. By default a body
-has at most `MAX_BODY` bytes, and orjson rejects nesting deeper than 1,024 levels. In
-responses, amounts of money are decimal strings and bytes are 0x-prefixed hex.
+has at most `MAX_BODY_BYTES` bytes, and orjson rejects nesting deeper than 1,024 levels.
+In responses, amounts of money are decimal strings and bytes are 0x-prefixed hex.
 
 An error response has an HTTP status, a machine-readable reason and a message. An error
 for a purchase may also contain `"placed": false`. That field guarantees that no order
@@ -30,13 +30,16 @@ from chandlery.central_baseline.db.database import (
 )
 from chandlery.central_baseline.db.orders import StoredOrder
 from chandlery.shop_contract.rules import Catalogue, Design, Order, Reason, Sku
-from chandlery.shop_contract.rules.reasons import MAX_DELIVERY_BYTES, REFERENCE_BYTES
+from chandlery.shop_contract.rules.reasons import (
+    MAX_DELIVERY_BYTES,
+    ORDER_REFERENCE_BYTES,
+)
 
 RETRY_AFTER_S = "1"
-REFERENCE_CLOSED = "reference_closed"
+REFERENCE_CLOSED_REASON = "reference_closed"
 # These rejection reasons guarantee that the purchase created no order, neither in this
 # request nor in an earlier request with the same idempotency key.
-CERTAIN_NO: frozenset[str] = frozenset(
+NOT_PLACED_REASONS: frozenset[str] = frozenset(
     {
         Reason.MISSING_REFERENCE,
         Reason.PAUSED,
@@ -51,16 +54,16 @@ CERTAIN_NO: frozenset[str] = frozenset(
         Reason.WRONG_PAYMENT,
         Reason.EMPTY_BATCH,
         Reason.BATCH_TOO_LARGE,
-        REFERENCE_CLOSED,
+        REFERENCE_CLOSED_REASON,
     }
 )
-_TRY_AGAIN = (
+_RETRY_HINT = (
     "this request had no effect; try again (for a purchase, with the same reference)"
 )
 _NO_HEADERS: Mapping[str, str] = MappingProxyType({})
 
 
-class Refusal(Exception):
+class ApiError(Exception):
     """An error raised by a handler and sent as {"error": {"reason", "message"}}."""
 
     def __init__(
@@ -77,20 +80,20 @@ class Refusal(Exception):
         self.headers = headers
         # For a rejected purchase, whether an order exists with the request's
         # idempotency key. None means that this is unknown.
-        self.placed: bool | None = None
+        self.was_placed: bool | None = None
 
     @property
-    def document(self) -> dict[str, object]:
+    def json_body(self) -> dict[str, object]:
         """The error's JSON response body."""
         error: dict[str, object] = {"reason": self.reason, "message": self.message}
-        if self.placed is not None:
-            error["placed"] = self.placed
+        if self.was_placed is not None:
+            error["placed"] = self.was_placed
         return {"error": error}
 
 
 # HTTP status for each reason why the business rules can reject a request. Any reason
 # that is not listed gets status 422.
-_STATUS = {
+_HTTP_STATUS_BY_REASON = {
     Reason.UNKNOWN_ORDER: 404,
     Reason.NOT_YOUR_ORDER: 403,
     Reason.NOT_AUTHORIZED: 403,
@@ -106,110 +109,116 @@ _STATUS = {
 }
 
 
-def shop_refusal(reason: Reason) -> Refusal:
+def rule_rejection_error(reason: Reason) -> ApiError:
     """Return the error response for a rejection by the shop's rules."""
-    words = reason.value.replace("_", " ")
-    return Refusal(_STATUS.get(reason, 422), reason.value, f"the shop refuses: {words}")
+    message = reason.value.replace("_", " ")
+    return ApiError(
+        _HTTP_STATUS_BY_REASON.get(reason, 422),
+        reason.value,
+        f"the shop refuses: {message}",
+    )
 
 
-def purchase_refusal(reason: Reason) -> Refusal:
+def purchase_rejection_error(reason: Reason) -> ApiError:
     """Return the error response for a rejected purchase.
 
     If it is known whether an order with the same idempotency key exists, the response
     says so in its field `placed`.
     """
-    refusal = shop_refusal(reason)
-    if reason in CERTAIN_NO:
-        refusal.placed = False
+    refusal = rule_rejection_error(reason)
+    if reason in NOT_PLACED_REASONS:
+        refusal.was_placed = False
     elif reason is Reason.ALREADY_PLACED:
         # An order with this idempotency key exists, but it belongs to a different
         # purchase.
-        refusal.placed = True
+        refusal.was_placed = True
     return refusal
 
 
-def closed_refusal() -> Refusal:
+def closed_reference_error() -> ApiError:
     """Return the error response for a purchase whose idempotency key is unusable,
     because the key was cancelled or was used for something other than an order.
     """
     message = "nothing can be placed under this reference any more"
-    refusal = Refusal(409, REFERENCE_CLOSED, message)
-    refusal.placed = False
+    refusal = ApiError(409, REFERENCE_CLOSED_REASON, message)
+    refusal.was_placed = False
     return refusal
 
 
-def malformed(message: str) -> Refusal:
+def bad_request_error(message: str) -> ApiError:
     """Return a 400 error response. `message` should say what was expected."""
-    return Refusal(400, "malformed_request", message)
+    return ApiError(400, "malformed_request", message)
 
 
-def outcome_refusal(
+def database_failure_error(
     outcome: OutcomeUnknown | DatabaseUnavailable | Overloaded,
-) -> Refusal:
+) -> ApiError:
     """Return the 503 response for a request that failed because the database is down or
     overloaded, or because a commit could not be confirmed.
     """
     retry = {"Retry-After": RETRY_AFTER_S}
     if isinstance(outcome, OutcomeUnknown):
-        return Refusal(
+        return ApiError(
             503,
             "outcome_unknown",
             "it may or may not have been done: send it again with the same reference",
             retry,
         )
     if isinstance(outcome, DatabaseUnavailable):
-        return Refusal(
-            503, "database_unavailable", f"no database answers; {_TRY_AGAIN}", retry
+        return ApiError(
+            503, "database_unavailable", f"no database answers; {_RETRY_HINT}", retry
         )
-    return Refusal(503, "overloaded", f"the shop is overloaded; {_TRY_AGAIN}", retry)
+    return ApiError(503, "overloaded", f"the shop is overloaded; {_RETRY_HINT}", retry)
 
 
 # An amount may have up to 78 decimal digits, enough for any 256-bit number. The
 # business rules enforce lower limits.
-_AMOUNT = re.compile(r"[0-9]{1,78}")
-_WHOLE = re.compile(r"-?[0-9]{1,78}")
-_HEX = re.compile(r"0x[0-9a-fA-F]*")
-MAX_TEXT = 256
-MAX_BODY = 16 * 1024  # This is the default size limit of a request body, in bytes.
+_AMOUNT_PATTERN = re.compile(r"[0-9]{1,78}")
+_INTEGER_PATTERN = re.compile(r"-?[0-9]{1,78}")
+_HEX_PATTERN = re.compile(r"0x[0-9a-fA-F]*")
+MAX_TEXT_LENGTH = 256
+MAX_BODY_BYTES = (
+    16 * 1024
+)  # This is the default size limit of a request body, in bytes.
 # Timeout for receiving a request body. Without it, slow clients could use up the
 # server's limit on concurrent requests.
 BODY_TIMEOUT_S = 10.0
 # Size limit for the body of a batch purchase, in bytes. It fits the maximum number of
 # orders, each with an encrypted delivery address of the maximum length.
-MAX_BATCH_BODY = 64 * 1024
+MAX_BATCH_BODY_BYTES = 64 * 1024
 
-Schema = dict[str, Any]
+JsonSchema = dict[str, Any]
 
 
 @dataclass(frozen=True)
-class Kind:
+class FieldType:
     """The type of a request body field. An optional field that is missing or null gets
     `default`.
     """
 
     # Parser for the field. It takes the field's name and JSON value, and raises an HTTP
-    # 400 error (`Refusal`) if the value is invalid.
+    # 400 error (`ApiError`) if the value is invalid.
     read: Callable[[str, Any], Any]
-    schema: Schema  # This JSON Schema describes the field in the OpenAPI document.
+    schema: JsonSchema  # This JSON Schema describes the field in the OpenAPI document.
     is_optional: bool = False
     default: Any = None
 
-    def optional(self, default: Any = None) -> "Kind":
+    def optional(self, default: Any = None) -> "FieldType":
         return replace(self, is_optional=True, default=default)
 
 
-Body = Mapping[str, Kind]
+BodySpec = Mapping[str, FieldType]
 
 
 def read_fields(
-    fields: Mapping[str, Any], body: Body, where: str = "the body"
+    fields: Mapping[str, Any], body: BodySpec, where: str = "the body"
 ) -> dict[str, Any]:
     """Parse the fields of a JSON object. Raises a 400 Refusal that names the invalid
     field.
     """
     for name in fields:
         if name not in body:
-            raise malformed(f"{where} has an unknown field '{name[:40]}'")
+            raise bad_request_error(f"{where} has an unknown field '{name[:40]}'")
     return {
         name: kind.default
         if kind.is_optional and fields.get(name) is None
@@ -218,7 +227,7 @@ def read_fields(
     }
 
 
-def schema_of(body: Body) -> Schema:
+def body_schema(body: BodySpec) -> JsonSchema:
     """Return the JSON Schema of a request body."""
     return {
         "type": "object",
@@ -228,17 +237,21 @@ def schema_of(body: Body) -> Schema:
     }
 
 
-def text(longest: int = MAX_TEXT) -> Kind:
+def text(longest: int = MAX_TEXT_LENGTH) -> FieldType:
     def read(name: str, value: Any) -> str:
         # PostgreSQL's text type cannot store NUL.
         if not isinstance(value, str) or len(value) > longest or "\0" in value:
-            raise malformed(f"'{name}' must be a string, at most {longest} characters")
+            raise bad_request_error(
+                f"'{name}' must be a string, at most {longest} characters"
+            )
         return value
 
-    return Kind(read, {"type": "string"})
+    return FieldType(read, {"type": "string"})
 
 
-def objects(body: Body, most: int, described: int | None = None) -> Kind:
+def object_list_field(
+    body: BodySpec, most: int, described: int | None = None
+) -> FieldType:
     """Return a request field type for a list of JSON objects.
 
     The parameter `most` is the maximum list length that the parser accepts. The
@@ -248,116 +261,134 @@ def objects(body: Body, most: int, described: int | None = None) -> Kind:
 
     def read(name: str, value: Any) -> list[dict[str, Any]]:
         if not isinstance(value, list) or len(value) > most:
-            raise malformed(f"'{name}' must be a list of at most {most} objects")
+            raise bad_request_error(
+                f"'{name}' must be a list of at most {most} objects"
+            )
         if not all(isinstance(entry, dict) for entry in value):
-            raise malformed(f"'{name}' must hold objects")
+            raise bad_request_error(f"'{name}' must hold objects")
         return [read_fields(entry, body, f"an entry of '{name}'") for entry in value]
 
-    items = {"type": "array", "items": schema_of(body), "maxItems": described or most}
-    return Kind(read, items)
+    items = {"type": "array", "items": body_schema(body), "maxItems": described or most}
+    return FieldType(read, items)
 
 
-def texts(most: int) -> Kind:
+def text_list_field(most: int) -> FieldType:
     def read(name: str, value: Any) -> list[str]:
         if not isinstance(value, list) or len(value) > most:
-            raise malformed(f"'{name}' must be a list of at most {most} strings")
+            raise bad_request_error(
+                f"'{name}' must be a list of at most {most} strings"
+            )
         if not all(isinstance(entry, str) for entry in value):
-            raise malformed(f"'{name}' must hold strings")
+            raise bad_request_error(f"'{name}' must hold strings")
         return value
 
-    return Kind(read, {"type": "array", "items": {"type": "string"}})
+    return FieldType(read, {"type": "array", "items": {"type": "string"}})
 
 
-def _whole(name: str, value: Any) -> int:
+def _parse_integer(name: str, value: Any) -> int:
     if type(value) is int:  # `isinstance` would also accept a boolean.
         return value
     # Strings are accepted because some clients round JSON numbers above 2**53.
-    if isinstance(value, str) and _WHOLE.fullmatch(value):
+    if isinstance(value, str) and _INTEGER_PATTERN.fullmatch(value):
         return int(value)
-    raise malformed(f"'{name}' must be a whole number")
+    raise bad_request_error(f"'{name}' must be a whole number")
 
 
-def _flag(name: str, value: Any) -> bool:
+def _parse_boolean(name: str, value: Any) -> bool:
     if not isinstance(value, bool):
-        raise malformed(f"'{name}' must be true or false")
+        raise bad_request_error(f"'{name}' must be true or false")
     return value
 
 
-def _amount(name: str, value: Any) -> int:
-    if not isinstance(value, str) or not _AMOUNT.fullmatch(value):
-        raise malformed(f"'{name}' must be an amount: a string of at most 78 digits")
+def _parse_amount(name: str, value: Any) -> int:
+    if not isinstance(value, str) or not _AMOUNT_PATTERN.fullmatch(value):
+        raise bad_request_error(
+            f"'{name}' must be an amount: a string of at most 78 digits"
+        )
     return int(value)
 
 
-def hex_bytes(name: str, value: Any) -> bytes:
-    if not isinstance(value, str) or len(value) % 2 or not _HEX.fullmatch(value):
-        raise malformed(f"'{name}' must be bytes as 0x and an even number of digits")
+def parse_hex_bytes(name: str, value: Any) -> bytes:
+    if (
+        not isinstance(value, str)
+        or len(value) % 2
+        or not _HEX_PATTERN.fullmatch(value)
+    ):
+        raise bad_request_error(
+            f"'{name}' must be bytes as 0x and an even number of digits"
+        )
     return bytes.fromhex(value[2:])
 
 
-def _reference(name: str, value: Any) -> bytes:
-    found = hex_bytes(name, value)
-    if len(found) != REFERENCE_BYTES:
-        raise malformed(f"'{name}' must have {REFERENCE_BYTES} bytes")
-    return found
+def _parse_reference(name: str, value: Any) -> bytes:
+    decoded = parse_hex_bytes(name, value)
+    if len(decoded) != ORDER_REFERENCE_BYTES:
+        raise bad_request_error(f"'{name}' must have {ORDER_REFERENCE_BYTES} bytes")
+    return decoded
 
 
-def _design(name: str, value: Any) -> Design:
+def _parse_design(name: str, value: Any) -> Design:
     if not isinstance(value, dict):
-        raise malformed(f"'{name}' must be an object of shape, size and scent")
-    return Design(**read_fields(value, DESIGN_PARTS, f"'{name}'"))
+        raise bad_request_error(f"'{name}' must be an object of shape, size and scent")
+    return Design(**read_fields(value, DESIGN_BODY, f"'{name}'"))
 
 
-TEXT = text()
-FLAG = Kind(_flag, {"type": "boolean"})
-WHOLE = Kind(_whole, {"type": ["integer", "string"], "pattern": "^-?[0-9]{1,78}$"})
-AMOUNT = Kind(_amount, {"type": "string", "pattern": "^[0-9]{1,78}$"})
-REFERENCE = Kind(_reference, {"type": "string", "pattern": "^0x[0-9a-fA-F]{64}$"})
+TEXT_FIELD = text()
+BOOLEAN_FIELD = FieldType(_parse_boolean, {"type": "boolean"})
+INTEGER_FIELD = FieldType(
+    _parse_integer, {"type": ["integer", "string"], "pattern": "^-?[0-9]{1,78}$"}
+)
+AMOUNT_FIELD = FieldType(_parse_amount, {"type": "string", "pattern": "^[0-9]{1,78}$"})
+REFERENCE_FIELD = FieldType(
+    _parse_reference, {"type": "string", "pattern": "^0x[0-9a-fA-F]{64}$"}
+)
 # Field type for a purchase's idempotency key. The parser accepts any length, because
 # the business rules check the length later.
-PURCHASE_REFERENCE = replace(REFERENCE, read=hex_bytes)
-DELIVERY = Kind(
-    hex_bytes,
+PURCHASE_REFERENCE_FIELD = replace(REFERENCE_FIELD, read=parse_hex_bytes)
+DELIVERY_FIELD = FieldType(
+    parse_hex_bytes,
     {
         "type": "string",
         "pattern": "^0x([0-9a-fA-F]{2})*$",
         "maxLength": 2 + 2 * MAX_DELIVERY_BYTES,
     },
 )
-DESIGN_PARTS = {"shape": WHOLE, "size": WHOLE, "scent": WHOLE}
-DESIGN = Kind(_design, {"$ref": "#/components/schemas/Design"})
+DESIGN_BODY = {"shape": INTEGER_FIELD, "size": INTEGER_FIELD, "scent": INTEGER_FIELD}
+DESIGN_FIELD = FieldType(_parse_design, {"$ref": "#/components/schemas/Design"})
 
 
 async def read_body(
-    request: web.Request, body: Body, most: int = MAX_BODY
+    request: web.Request, body: BodySpec, most: int = MAX_BODY_BYTES
 ) -> dict[str, Any]:
     """Read and parse a JSON request body of at most `most` bytes.
 
     Raises a Refusal with status 400, 408 or 413.
     """
     if request.content_type != "application/json":
-        raise malformed("send JSON with 'Content-Type: application/json'")
+        raise bad_request_error("send JSON with 'Content-Type: application/json'")
     try:
-        data = await _received(request)
+        data = await _read_body_bytes(request)
     except TimeoutError as error:
         message = f"the body did not arrive within {BODY_TIMEOUT_S} seconds"
-        raise Refusal(408, "body_too_slow", message) from error
+        raise ApiError(408, "body_too_slow", message) from error
     except ConnectionError as error:
-        raise malformed("the connection closed before the body was complete") from error
+        raise bad_request_error(
+            "the connection closed before the body was complete"
+        ) from error
     except web.HTTPRequestEntityTooLarge as error:
-        raise Refusal(413, "body_too_large", error.reason) from error
+        raise ApiError(413, "body_too_large", error.reason) from error
     if len(data) > most:
-        raise Refusal(413, "body_too_large", f"send at most {most} bytes")
+        raise ApiError(413, "body_too_large", f"send at most {most} bytes")
     try:
         fields = orjson.loads(data)
     except orjson.JSONDecodeError as error:
-        raise malformed(f"the body is not JSON: {error}") from error
+        raise bad_request_error(f"the body is not JSON: {error}") from error
     if not isinstance(fields, dict):
-        raise malformed("the body must be a JSON object")
+        raise bad_request_error("the body must be a JSON object")
     return read_fields(fields, body)
 
 
-async def _received(request: web.Request) -> bytes:
+async def _read_body_bytes(request: web.Request) -> bytes:
     """Read the request body. Raises TimeoutError after `BODY_TIMEOUT_S`."""
     # If the whole request body has already arrived, which is the usual case, skip the
     # cost of setting up a timeout.
@@ -373,76 +404,78 @@ def query_integer(request: web.Request, name: str, default: int, most: int) -> i
     if text is None:
         return default
     if not text.isascii() or not text.isdigit() or len(text) > 19:
-        raise malformed(f"'{name}' must be a whole number")
+        raise bad_request_error(f"'{name}' must be a whole number")
     return min(int(text), most)
 
 
-_JSON = {"Content-Type": "application/json"}
+_JSON_HEADERS = {"Content-Type": "application/json"}
 
 
-def answer(document: object, status: int = 200) -> web.Response:
+def json_response(document: object, status: int = 200) -> web.Response:
     """Build a JSON response."""
     # Passing complete headers saves aiohttp the work of building them.
-    return web.Response(body=orjson.dumps(document), status=status, headers=_JSON)
+    return web.Response(
+        body=orjson.dumps(document), status=status, headers=_JSON_HEADERS
+    )
 
 
-def order_document(stored: StoredOrder, order: Order | None = None) -> dict[str, Any]:
+def order_to_json(stored: StoredOrder, order: Order | None = None) -> dict[str, Any]:
     """Convert a stored order to a JSON-serializable dict.
 
     The optional argument `order` overrides the stored order's fields. The response to a
     retried purchase uses this argument to show the order in its original state.
     """
-    shown = order or stored.order
+    current_order = order or stored.order
     return {
         "id": stored.id,
-        "buyer": shown.buyer,
-        "reference": hex_of(shown.reference),
-        "design": design_document(shown.design),
-        "quantity": shown.quantity,
-        "unit_price": str(shown.unit_price),
-        "total": str(shown.total),
-        "catalogue_version": shown.catalogue_version,
-        "placed_at_s": shown.placed_at_s,
-        "status": shown.status.value,
-        "deadline_s": shown.deadline_s,
+        "buyer": current_order.buyer,
+        "reference": to_hex(current_order.reference),
+        "design": design_to_json(current_order.design),
+        "quantity": current_order.quantity,
+        "unit_price": str(current_order.unit_price),
+        "total": str(current_order.total),
+        "catalogue_version": current_order.catalogue_version,
+        "placed_at_s": current_order.placed_at_s,
+        "status": current_order.status.value,
+        "deadline_s": current_order.deadline_s,
     }
 
 
-def page_document(
+def order_page_to_json(
     orders: list[StoredOrder], limit: int, next_name: str = "next_after"
 ) -> dict[str, Any]:
     """Return a page of orders as JSON, with a cursor that is null on the last page."""
     return {
-        "orders": [order_document(stored) for stored in orders],
+        "orders": [order_to_json(stored) for stored in orders],
         next_name: orders[-1].id if orders and len(orders) == limit else None,
     }
 
 
-def design_document(design: Design) -> dict[str, int]:
+def design_to_json(design: Design) -> dict[str, int]:
     return {"shape": design.shape, "size": design.size, "scent": design.scent}
 
 
-def sku_document(sku: Sku) -> dict[str, Any]:
+def sku_to_json(sku: Sku) -> dict[str, Any]:
     return {
-        "design": design_document(sku.design),
+        "design": design_to_json(sku.design),
         "price": str(sku.price),
         "stock": sku.stock,
     }
 
 
-def draw_catalogue(catalogue: Catalogue, paused: bool) -> bytes:
+def serialize_catalogue(catalogue: Catalogue, paused: bool) -> bytes:
     """Encode the catalogue as the JSON bytes that are sent and cached."""
-    return orjson.dumps(_catalogue_document(catalogue, paused))
+    return orjson.dumps(_catalogue_to_json(catalogue, paused))
 
 
-def take_stock(document: bytes, design: Design, quantity: int) -> bytes:
+def subtract_stock(document: bytes, design: Design, quantity: int) -> bytes:
     """Subtract `quantity` from one candle design's stock in a JSON-serialized
     catalogue.
 
     The stock never goes below zero. A sale can exceed the serialized stock if the
     design was restocked after the catalogue was serialized.
     """
-    entry = document.find(orjson.dumps(design_document(design)))
+    entry = document.find(orjson.dumps(design_to_json(design)))
     if entry < 0:
         return document
     start = document.index(b'"stock":', entry) + len(b'"stock":')
@@ -451,18 +484,18 @@ def take_stock(document: bytes, design: Design, quantity: int) -> bytes:
     return b"%b%d%b" % (document[:start], left, document[end:])
 
 
-def _catalogue_document(catalogue: Catalogue, paused: bool) -> dict[str, Any]:
+def _catalogue_to_json(catalogue: Catalogue, paused: bool) -> dict[str, Any]:
     return {
         "version": catalogue.version,
         "paused": paused,
         "shapes": catalogue.shapes,
         "sizes": catalogue.sizes,
         "scents": catalogue.scents,
-        "skus": [sku_document(sku) for sku in catalogue.skus.values()],
+        "skus": [sku_to_json(sku) for sku in catalogue.skus.values()],
     }
 
 
-def catalogue_from(document: dict[str, Any]) -> Catalogue:
+def catalogue_from_json(document: dict[str, Any]) -> Catalogue:
     """Build a Catalogue from its parsed JSON form."""
     skus = {}
     for entry in document["skus"]:
@@ -477,7 +510,7 @@ def catalogue_from(document: dict[str, Any]) -> Catalogue:
     )
 
 
-def account_document(account: Account) -> dict[str, Any]:
+def account_to_json(account: Account) -> dict[str, Any]:
     return {
         "account": str(account.id),
         "name": account.name,
@@ -485,5 +518,5 @@ def account_document(account: Account) -> dict[str, Any]:
     }
 
 
-def hex_of(data: bytes) -> str:
+def to_hex(data: bytes) -> str:
     return "0x" + data.hex()

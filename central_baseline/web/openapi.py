@@ -18,21 +18,34 @@ from chandlery.central_baseline.web import (
     orders,
 )
 from chandlery.central_baseline.web.messages import (
-    CERTAIN_NO,
-    Body,
-    Schema,
-    answer,
-    schema_of,
-    shop_refusal,
+    NOT_PLACED_REASONS,
+    BodySpec,
+    JsonSchema,
+    body_schema,
+    json_response,
+    rule_rejection_error,
 )
-from chandlery.central_baseline.web.sessions import COOKIE, CSRF_HEADER, SAFE_METHODS
+from chandlery.central_baseline.web.sessions import (
+    CSRF_HEADER,
+    SAFE_METHODS,
+    SESSION_COOKIE,
+)
 from chandlery.shop_contract.rules import Reason, Status
 
-WHOLE, AMOUNT, TEXT = messages.WHOLE.schema, messages.AMOUNT.schema, {"type": "string"}
-REFERENCE, DELIVERY = messages.REFERENCE.schema, messages.DELIVERY.schema
+INTEGER_SCHEMA, AMOUNT_SCHEMA, TEXT_SCHEMA = (
+    messages.INTEGER_FIELD.schema,
+    messages.AMOUNT_FIELD.schema,
+    {"type": "string"},
+)
+REFERENCE_SCHEMA, DELIVERY_SCHEMA = (
+    messages.REFERENCE_FIELD.schema,
+    messages.DELIVERY_FIELD.schema,
+)
 
 
-def _object(required: dict[str, Schema], **optional: Schema) -> Schema:
+def _object_schema(
+    required: dict[str, JsonSchema], **optional: JsonSchema
+) -> JsonSchema:
     return {
         "type": "object",
         "properties": {**required, **optional},
@@ -41,188 +54,212 @@ def _object(required: dict[str, Schema], **optional: Schema) -> Schema:
     }
 
 
-def _list(items: Schema, most: int | None = None) -> Schema:
-    listed: Schema = {"type": "array", "items": items}
-    return {**listed, "maxItems": most} if most else listed
+def _array_schema(items: JsonSchema, max_items: int | None = None) -> JsonSchema:
+    schema: JsonSchema = {"type": "array", "items": items}
+    return {**schema, "maxItems": max_items} if max_items else schema
 
 
-def _named(name: str) -> Schema:
+def _schema_ref(name: str) -> JsonSchema:
     return {"$ref": f"#/components/schemas/{name}"}
 
 
-_PLACED: Schema = {
+_PLACED_SCHEMA: JsonSchema = {
     "type": "boolean",
     "description": (
         "For a purchase: whether an order exists with its reference. If this field "
         "is missing, an earlier request may still place the order, so send the "
         "purchase again. It is false for the reasons "
     )
-    + ", ".join(sorted(CERTAIN_NO)),
+    + ", ".join(sorted(NOT_PLACED_REASONS)),
 }
-_STATUS: Schema = {"type": "string", "enum": [status.value for status in Status]}
-_SCHEMAS: dict[str, Schema] = {
-    "Design": schema_of(messages.DESIGN_PARTS),
-    "Sku": _object({"design": _named("Design"), "price": AMOUNT, "stock": WHOLE}),
-    "Order": _object(
+_STATUS_SCHEMA: JsonSchema = {
+    "type": "string",
+    "enum": [status.value for status in Status],
+}
+_COMPONENT_SCHEMAS: dict[str, JsonSchema] = {
+    "Design": body_schema(messages.DESIGN_BODY),
+    "Sku": _object_schema(
         {
-            "id": WHOLE,
-            "buyer": TEXT,
-            "reference": REFERENCE,
-            "design": _named("Design"),
-            "quantity": WHOLE,
-            "unit_price": AMOUNT,
-            "total": AMOUNT,
-            "catalogue_version": WHOLE,
-            "placed_at_s": WHOLE,
-            "status": _STATUS,
-            "deadline_s": WHOLE,
+            "design": _schema_ref("Design"),
+            "price": AMOUNT_SCHEMA,
+            "stock": INTEGER_SCHEMA,
         }
     ),
-    "Page": _object(
-        {"orders": _list(_named("Order"))},
+    "Order": _object_schema(
+        {
+            "id": INTEGER_SCHEMA,
+            "buyer": TEXT_SCHEMA,
+            "reference": REFERENCE_SCHEMA,
+            "design": _schema_ref("Design"),
+            "quantity": INTEGER_SCHEMA,
+            "unit_price": AMOUNT_SCHEMA,
+            "total": AMOUNT_SCHEMA,
+            "catalogue_version": INTEGER_SCHEMA,
+            "placed_at_s": INTEGER_SCHEMA,
+            "status": _STATUS_SCHEMA,
+            "deadline_s": INTEGER_SCHEMA,
+        }
+    ),
+    "Page": _object_schema(
+        {"orders": _array_schema(_schema_ref("Order"))},
         next_after={"type": ["integer", "null"]},
         next_before={"type": ["integer", "null"]},
     ),
-    "SignedIn": _object(
+    "SignedIn": _object_schema(
         {
-            "account": TEXT,
-            "name": TEXT,
-            "roles": _list(TEXT),
-            "token": TEXT,
-            "csrf_token": TEXT,
+            "account": TEXT_SCHEMA,
+            "name": TEXT_SCHEMA,
+            "roles": _array_schema(TEXT_SCHEMA),
+            "token": TEXT_SCHEMA,
+            "csrf_token": TEXT_SCHEMA,
         }
     ),
-    "Error": _object(
-        {"error": _object({"reason": TEXT, "message": TEXT}, placed=_PLACED)}
+    "Error": _object_schema(
+        {
+            "error": _object_schema(
+                {"reason": TEXT_SCHEMA, "message": TEXT_SCHEMA}, placed=_PLACED_SCHEMA
+            )
+        }
     ),
 }
 
-_ORDER = _named("Order")
-_VERSION = _object({"version": WHOLE})
-_AMOUNT = _object({"amount": AMOUNT})
-_ACCOUNT = _object({"account": TEXT, "name": TEXT, "roles": _list(TEXT)})
-_OFFER = {"type": ["string", "null"]}
-_CATALOGUE = _object(
+_ORDER_SCHEMA = _schema_ref("Order")
+_VERSION_RESPONSE = _object_schema({"version": INTEGER_SCHEMA})
+_AMOUNT_RESPONSE = _object_schema({"amount": AMOUNT_SCHEMA})
+_ACCOUNT_RESPONSE = _object_schema(
+    {"account": TEXT_SCHEMA, "name": TEXT_SCHEMA, "roles": _array_schema(TEXT_SCHEMA)}
+)
+_OFFER_SCHEMA = {"type": ["string", "null"]}
+_CATALOGUE_RESPONSE = _object_schema(
     {
-        "version": WHOLE,
+        "version": INTEGER_SCHEMA,
         "paused": {"type": "boolean"},
-        "shapes": _list(TEXT),
-        "sizes": _list(TEXT),
-        "scents": _list(TEXT),
-        "skus": _list(_named("Sku")),
+        "shapes": _array_schema(TEXT_SCHEMA),
+        "sizes": _array_schema(TEXT_SCHEMA),
+        "scents": _array_schema(TEXT_SCHEMA),
+        "skus": _array_schema(_schema_ref("Sku")),
     }
 )
-_PROFILE = _object(
-    {"account": TEXT, "name": TEXT, "roles": _list(TEXT), "version": WHOLE},
+_PROFILE_RESPONSE = _object_schema(
+    {
+        "account": TEXT_SCHEMA,
+        "name": TEXT_SCHEMA,
+        "roles": _array_schema(TEXT_SCHEMA),
+        "version": INTEGER_SCHEMA,
+    },
     delivery={"type": ["string", "null"]},
 )
-_PAUSED = _object({"paused": {"type": "boolean"}})
+_PAUSED_RESPONSE = _object_schema({"paused": {"type": "boolean"}})
 
 
-async def openapi(_: web.Request) -> web.Response:
-    return answer(document())
+async def serve_openapi(_: web.Request) -> web.Response:
+    return json_response(build_openapi_document())
 
 
 # A route is (method, path, handler, summary, request body, response schema, whether a
 # session is required).
-Route = tuple[str, str, Handler, str, Body | None, Schema | None, bool]
+Route = tuple[str, str, Handler, str, BodySpec | None, JsonSchema | None, bool]
 _ROUTES: tuple[Route, ...] = (
     ("get", "/api/catalogue", catalogue.read_catalogue,
      "Get options, prices and stock (with an ETag, and an Age during a failover)",
-     None, _CATALOGUE, False),
+     None, _CATALOGUE_RESPONSE, False),
     ("post", "/api/accounts", accounts.register,
      "Register",
-     accounts.CREDENTIALS, _named("SignedIn"), False),
+     accounts.CREDENTIALS_BODY, _schema_ref("SignedIn"), False),
     ("post", "/api/session", accounts.log_in,
-     "Log in", accounts.CREDENTIALS, _named("SignedIn"), False),
+     "Log in", accounts.CREDENTIALS_BODY, _schema_ref("SignedIn"), False),
     ("delete", "/api/session", accounts.log_out,
      "Log out", None, None, True),
     ("put", "/api/password", accounts.change_password,
      "Change the password and end other sessions; `password` may be a reset code",
-     accounts.NEW_PASSWORD, _named("SignedIn"), False),
+     accounts.NEW_PASSWORD_BODY, _schema_ref("SignedIn"), False),
     ("post", "/api/quote", catalogue.quote_design,
-     "Price a design", catalogue.QUOTE,
-     _object({"unit_price": AMOUNT, "total": AMOUNT}), False),
+     "Price a design", catalogue.QUOTE_BODY,
+     _object_schema({"unit_price": AMOUNT_SCHEMA, "total": AMOUNT_SCHEMA}), False),
     ("post", "/api/orders", orders.place_order,
      "Place an order, and pay if `payment` is given; `maximum_price` is per candle",
-     orders.PURCHASE, _ORDER, True),
+     orders.PURCHASE_BODY, _ORDER_SCHEMA, True),
     ("post", "/api/batches", orders.place_batch,
      "Place and pay for several orders atomically",
-     orders.BATCH, _object({"orders": _list(_named("Order"))}), True),
-    ("get", "/api/orders", orders.own_orders,
-     "List the caller's orders", None, _named("Page"), True),
+     orders.BATCH_BODY,
+     _object_schema({"orders": _array_schema(_schema_ref("Order"))}), True),
+    ("get", "/api/orders", orders.list_own_orders,
+     "List the caller's orders", None, _schema_ref("Page"), True),
     ("post", "/api/references/close", orders.close_reference,
      "Get the order with a reference, or guarantee that no order will ever use it",
-     orders.ONE_REFERENCE,
-     _object({"orders": _list(_named("Order"))}), True),
+     orders.REFERENCE_BODY,
+     _object_schema({"orders": _array_schema(_schema_ref("Order"))}), True),
     ("get", "/api/orders/{id}", orders.read_order,
-     "Get an order", None, _ORDER, True),
+     "Get an order", None, _ORDER_SCHEMA, True),
     ("get", "/api/orders/{id}/delivery", orders.read_delivery,
      "Get an order's encrypted delivery address (buyer, staff)", None,
-     _object({"delivery": DELIVERY}), True),
-    ("get", "/api/orders/{id}/steps", orders.read_steps,
+     _object_schema({"delivery": DELIVERY_SCHEMA}), True),
+    ("get", "/api/orders/{id}/steps", orders.read_status_history,
      "Get an order's status history (buyer, staff)", None,
-     _object({"steps": _list(_object({"status": _STATUS, "at_s": WHOLE}))}), True),
+     _object_schema({"steps": _array_schema(
+         _object_schema({"status": _STATUS_SCHEMA, "at_s": INTEGER_SCHEMA}))}), True),
     ("post", "/api/orders/{id}/pay", orders.pay_order,
      "Pay a placed order",
-     orders.PAYMENT, _ORDER, True),
-    ("post", "/api/orders/{id}/redirect", orders.redirect_order,
+     orders.PAYMENT_BODY, _ORDER_SCHEMA, True),
+    ("post", "/api/orders/{id}/redirect", orders.change_order_delivery,
      "Change an order's delivery address",
-     orders.ADDRESS, _ORDER, True),
-    ("post", "/api/orders/{id}/{action}", orders.step_order,
-     "cancel, mould, ship, deliver, release, refund or expire", None, _ORDER, True),
-    ("get", "/api/board", orders.read_board,
+     orders.DELIVERY_BODY, _ORDER_SCHEMA, True),
+    ("post", "/api/orders/{id}/{action}", orders.apply_order_action,
+     "cancel, mould, ship, deliver, release, refund or "
+     "expire", None, _ORDER_SCHEMA, True),
+    ("get", "/api/board", orders.list_orders_by_status,
      "List orders in one status (staff)", None,
-     _named("Page"), True),
+     _schema_ref("Page"), True),
     ("get", "/api/profile", accounts.read_profile,
-     "Get the caller's profile", None, _PROFILE, True),
+     "Get the caller's profile", None, _PROFILE_RESPONSE, True),
     ("put", "/api/profile/delivery", accounts.change_delivery,
      "Set the default encrypted address, and increment the profile's `version`",
-     accounts.ADDRESS, _VERSION, True),
+     accounts.DELIVERY_BODY, _VERSION_RESPONSE, True),
     ("post", "/api/profile/close", accounts.close_account,
      "Close an account that has no open orders and no balance, and does not own the "
      "shop",
-     {"password": accounts.PASSWORD}, None, True),
-    ("get", "/api/owed", accounts.read_owed,
-     "Get the caller's balance", None, _AMOUNT, True),
+     {"password": accounts.PASSWORD_FIELD}, None, True),
+    ("get", "/api/owed", accounts.read_amount_owed,
+     "Get the caller's balance", None, _AMOUNT_RESPONSE, True),
     ("post", "/api/withdraw", accounts.withdraw,
-     "Withdraw the balance", None, _AMOUNT, True),
+     "Withdraw the balance", None, _AMOUNT_RESPONSE, True),
     ("post", "/api/stock", catalogue.change_stock,
      "Add a signed `change` to stock levels (owner); idempotent with a reference",
-     catalogue.STOCK,
-     _object({"skus": _list(_named("Sku"))}), True),
+     catalogue.STOCK_BODY,
+     _object_schema({"skus": _array_schema(_schema_ref("Sku"))}), True),
     ("put", "/api/prices", catalogue.change_prices,
      "Set prices (owner)",
-     catalogue.PRICES, _VERSION, True),
+     catalogue.PRICES_BODY, _VERSION_RESPONSE, True),
     ("post", "/api/options", catalogue.add_option,
      "Add an option of a `kind` such as scent (owner); idempotent with a reference",
-     catalogue.OPTION, _VERSION, True),
+     catalogue.OPTION_BODY, _VERSION_RESPONSE, True),
     ("put", "/api/roles", accounts.set_role,
      "Grant or revoke the role `moulder` or `courier` (owner)",
-     accounts.ROLE,
-     _ACCOUNT, True),
-    ("put", "/api/ownership", accounts.offer_shop,
+     accounts.ROLE_BODY,
+     _ACCOUNT_RESPONSE, True),
+    ("put", "/api/ownership", accounts.offer_ownership,
      "Offer ownership of the shop, replacing any earlier offer; a null name withdraws "
      "the offer (owner)",
-     accounts.OFFER, _object({"offered_to": _OFFER}), True),
-    ("post", "/api/ownership/accept", accounts.accept_shop,
+     accounts.OWNERSHIP_OFFER_BODY,
+     _object_schema({"offered_to": _OFFER_SCHEMA}), True),
+    ("post", "/api/ownership/accept", accounts.accept_ownership,
      "Accept an offer of ownership; the previous owner keeps the revenue earned so far",
-     None, _ACCOUNT, True),
+     None, _ACCOUNT_RESPONSE, True),
     ("put", "/api/paused", catalogue.set_paused,
      "Pause or resume sales (owner)",
-     catalogue.PAUSED, _PAUSED, True),
-    ("get", "/live", operating.live,
+     catalogue.PAUSED_BODY, _PAUSED_RESPONSE, True),
+    ("get", "/live", operating.check_liveness,
      "Liveness check", None, None, False),
-    ("get", "/ready", operating.ready,
+    ("get", "/ready", operating.check_readiness,
      "Readiness check, including the database", None, None, False),
-    ("get", "/health", operating.health,
+    ("get", "/health", operating.check_health,
      "Load balancer health check (404 while draining)", None, None, False),
-    ("get", "/openapi.json", openapi,
+    ("get", "/openapi.json", serve_openapi,
      "This document", None, None, False),
 )  # fmt: skip
 
-_IDEMPOTENT = {("post", "/api/orders"), ("post", "/api/batches")}
-_QUERIES = {
+_IDEMPOTENT_ROUTES = {("post", "/api/orders"), ("post", "/api/batches")}
+_QUERY_PARAMETERS = {
     "/api/orders": ("reference", "after", "before", "limit"),
     "/api/board": ("status", "after", "before", "limit"),
 }
@@ -236,26 +273,26 @@ def add_routes(router: web.UrlDispatcher, api: bool = True) -> None:
 
 
 @cache
-def document() -> dict[str, Any]:
+def build_openapi_document() -> dict[str, Any]:
     """Build the OpenAPI document."""
     paths: dict[str, dict[str, Any]] = {}
     for route in _ROUTES:
-        paths.setdefault(route[1], {})[route[0]] = _operation(route)
+        paths.setdefault(route[1], {})[route[0]] = _operation_spec(route)
     return {
         "openapi": "3.1.0",
         "info": {
             "title": "The candle shop, centralized",
-            "version": _version(),
+            "version": _package_version(),
             "description": (
                 "Amounts are decimal strings, bytes are 0x hex, times are Unix seconds."
             ),
         },
         "paths": paths,
         "components": {
-            "schemas": _SCHEMAS,
+            "schemas": _COMPONENT_SCHEMAS,
             "securitySchemes": {
                 "bearer": {"type": "http", "scheme": "bearer"},
-                "cookie": {"type": "apiKey", "in": "cookie", "name": COOKIE},
+                "cookie": {"type": "apiKey", "in": "cookie", "name": SESSION_COOKIE},
                 "csrf": {
                     "type": "apiKey",
                     "in": "header",
@@ -267,7 +304,7 @@ def document() -> dict[str, Any]:
     }
 
 
-def _operation(
+def _operation_spec(
     route: Route,
 ) -> dict[str, Any]:
     method, path, _, summary, body, result, signed_in = route
@@ -279,14 +316,14 @@ def _operation(
         done["content"] = {"application/json": {"schema": result}}
     operation: dict[str, Any] = {
         "summary": summary,
-        "parameters": _parameters(method, path),
-        "responses": {success: done, "default": _REFUSED},
+        "parameters": _parameter_specs(method, path),
+        "responses": {success: done, "default": _ERROR_RESPONSE},
     }
-    if (method, path) in _IDEMPOTENT:
+    if (method, path) in _IDEMPOTENT_ROUTES:
         operation["responses"]["201"] = {**done, "description": "newly placed"}
         done["description"] = "the original response for this reference"
     if body is not None:
-        content = {"application/json": {"schema": schema_of(body)}}
+        content = {"application/json": {"schema": body_schema(body)}}
         operation["requestBody"] = {"required": True, "content": content}
     if path == "/api/catalogue":
         operation["responses"]["304"] = {
@@ -300,23 +337,28 @@ def _operation(
     return operation
 
 
-def _parameters(method: str, path: str) -> list[dict[str, Any]]:
+def _parameter_specs(method: str, path: str) -> list[dict[str, Any]]:
     names = [part[1:-1] for part in path.split("/") if part.startswith("{")]
-    inside = [
-        {"name": name, "in": "path", "required": True, "schema": TEXT} for name in names
+    path_params = [
+        {"name": name, "in": "path", "required": True, "schema": TEXT_SCHEMA}
+        for name in names
     ]
-    queries = _QUERIES.get(path, ()) if method == "get" else ()
-    return inside + [{"name": name, "in": "query", "schema": TEXT} for name in queries]
+    queries = _QUERY_PARAMETERS.get(path, ()) if method == "get" else ()
+    return path_params + [
+        {"name": name, "in": "query", "schema": TEXT_SCHEMA} for name in queries
+    ]
 
 
-_REFUSED: dict[str, Any] = {
+_ERROR_RESPONSE: dict[str, Any] = {
     "description": "refused; reasons of the shop: "
-    + ", ".join(f"{reason.value} ({shop_refusal(reason).status})" for reason in Reason),
-    "content": {"application/json": {"schema": _named("Error")}},
+    + ", ".join(
+        f"{reason.value} ({rule_rejection_error(reason).status})" for reason in Reason
+    ),
+    "content": {"application/json": {"schema": _schema_ref("Error")}},
 }
 
 
-def _version() -> str:
+def _package_version() -> str:
     try:
         return version("chandlery")
     # The code is running from a checkout that is not installed.

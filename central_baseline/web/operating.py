@@ -14,126 +14,134 @@ from aiohttp.typedefs import Handler
 from chandlery.central_baseline.db import accounts, orders
 from chandlery.central_baseline.db.database import DatabaseUnavailable, Overloaded
 from chandlery.central_baseline.web.messages import (
-    DELIVERY,
-    TEXT,
-    WHOLE,
-    Refusal,
-    answer,
-    malformed,
-    order_document,
+    DELIVERY_FIELD,
+    INTEGER_FIELD,
+    TEXT_FIELD,
+    ApiError,
+    bad_request_error,
+    json_response,
+    order_to_json,
     query_integer,
     read_body,
-    shop_refusal,
+    rule_rejection_error,
     text,
-    texts,
+    text_list_field,
 )
-from chandlery.central_baseline.web.orders import MAX_ID
+from chandlery.central_baseline.web.orders import MAX_ORDER_ID
 from chandlery.central_baseline.web.services import Services, services_of
-from chandlery.common.processes.placement import ACCESS_HEADER
+from chandlery.common.processes.placement import ACCESS_KEY_HEADER
 from chandlery.shop_contract.rules import Party, Reason
 
-MAX_PROVISIONED = 5_000  # One request can provision at most this many accounts.
-AUDIT_PAGE = 10_000
-MAX_BODY = 1024 * 1024
-PROVISION = {
+MAX_PROVISIONED_ACCOUNTS = (
+    5_000  # One request can provision at most this many accounts.
+)
+AUDIT_PAGE_SIZE = 10_000
+MAX_BODY_BYTES = 1024 * 1024
+PROVISION_BODY = {
     "prefix": text(48),
-    "count": WHOLE,
-    "roles": texts(len(Party)).optional(()),
-    "delivery": DELIVERY.optional(),
+    "count": INTEGER_FIELD,
+    "roles": text_list_field(len(Party)).optional(()),
+    "delivery": DELIVERY_FIELD.optional(),
 }
-HEALTH_CHECKS = ("/health", "/ready")
+HEALTH_CHECK_PATHS = ("/health", "/ready")
 
 
 def add_admin_routes(router: web.UrlDispatcher) -> None:
-    router.add_post("/admin/provision", provision)
-    router.add_post("/admin/codes", issue_code)
-    router.add_get("/admin/orders", all_orders)
-    router.add_get("/admin/ledger", ledger)
-    router.add_get("/admin/copies", copies)
+    router.add_post("/admin/provision", provision_accounts)
+    router.add_post("/admin/codes", issue_reset_code)
+    router.add_get("/admin/orders", list_all_orders)
+    router.add_get("/admin/ledger", read_ledger)
+    router.add_get("/admin/copies", read_node_digests)
     router.add_get("/metrics", metrics)
 
 
-async def provision(request: web.Request) -> web.Response:
+async def provision_accounts(request: web.Request) -> web.Response:
     """Create accounts in bulk, and return a session token for each. The accounts get no
     passwords, because password hashing is slow.
     """
-    services = _operators(request)
-    body = await read_body(request, PROVISION, MAX_BODY)
+    services = _require_admin_token(request)
+    body = await read_body(request, PROVISION_BODY, MAX_BODY_BYTES)
     prefix, count, roles, delivery = body.values()
-    if not 1 <= count <= MAX_PROVISIONED:
-        raise malformed(f"'count' must be between 1 and {MAX_PROVISIONED}")
+    if not 1 <= count <= MAX_PROVISIONED_ACCOUNTS:
+        raise bad_request_error(
+            f"'count' must be between 1 and {MAX_PROVISIONED_ACCOUNTS}"
+        )
     for role in roles:
         if role not in {Party.OWNER, Party.MOULDER, Party.COURIER}:
-            raise malformed(f"there is no role '{role[:40]}'")
+            raise bad_request_error(f"there is no role '{role[:40]}'")
     names = [f"{prefix}{number}" for number in range(count)]
-    made = await accounts.provision(services.primary, names, roles, delivery)
-    return answer(
+    provisioned = await accounts.provision_accounts(
+        services.primary, names, roles, delivery
+    )
+    return json_response(
         {
             "accounts": [
                 {"account": str(number), "name": name, "token": token}
-                for number, name, token in made
+                for number, name, token in provisioned
             ]
         }
     )
 
 
-async def issue_code(request: web.Request) -> web.Response:
+async def issue_reset_code(request: web.Request) -> web.Response:
     """Issue a password reset code for a customer."""
-    services = _operators(request)
-    name = (await read_body(request, {"name": TEXT}))["name"]
-    code = await accounts.issue_code(services.primary, name)
+    services = _require_admin_token(request)
+    name = (await read_body(request, {"name": TEXT_FIELD}))["name"]
+    code = await accounts.issue_reset_code(services.primary, name)
     if code is None:
-        raise shop_refusal(Reason.INVALID_ACCOUNT)
-    return answer(
+        raise rule_rejection_error(Reason.INVALID_ACCOUNT)
+    return json_response(
         {"name": code.name, "code": code.text, "expires_at_s": code.expires_at_s}
     )
 
 
-async def all_orders(request: web.Request) -> web.Response:
+async def list_all_orders(request: web.Request) -> web.Response:
     """Return a page of all buyers' orders, sorted by id, each with its retry count."""
-    services = _operators(request)
-    after = query_integer(request, "after", 0, MAX_ID)
-    limit = max(1, query_integer(request, "limit", AUDIT_PAGE, AUDIT_PAGE))
-    page = await orders.page_of_orders(services.reads.primary, after, limit)
-    return answer(
+    services = _require_admin_token(request)
+    after = query_integer(request, "after", 0, MAX_ORDER_ID)
+    limit = max(1, query_integer(request, "limit", AUDIT_PAGE_SIZE, AUDIT_PAGE_SIZE))
+    page = await orders.read_orders_page(services.reads.primary, after, limit)
+    return json_response(
         {
             "orders": [
-                {**order_document(stored), "replays": stored.replays} for stored in page
+                {**order_to_json(stored), "replays": stored.replays} for stored in page
             ],
             "next_after": page[-1].id if len(page) == limit else None,
         }
     )
 
 
-async def ledger(request: web.Request) -> web.Response:
-    return answer(await orders.read_ledger(_operators(request).reads.primary))
+async def read_ledger(request: web.Request) -> web.Response:
+    return json_response(
+        await orders.read_ledger(_require_admin_token(request).reads.primary)
+    )
 
 
-async def copies(request: web.Request) -> web.Response:
+async def read_node_digests(request: web.Request) -> web.Response:
     """Return each database node's WAL position and a checksum of its orders, for
     comparing the replicas with the primary.
 
     The entry of a node that does not respond is null. The primary is read first.
     """
-    reads = _operators(request).reads
-    primary = await orders.read_copy(reads.primary)
-    found = await asyncio.gather(*map(orders.read_copy, reads.copies))
-    return answer({"primary": primary, "copies": found})
+    reads = _require_admin_token(request).reads
+    primary = await orders.read_node_digest(reads.primary)
+    order_copies = await asyncio.gather(*map(orders.read_node_digest, reads.node_pools))
+    return json_response({"primary": primary, "copies": order_copies})
 
 
 async def metrics(request: web.Request) -> web.Response:
     if services_of(request).settings.metrics_need_token:
-        _operators(request)
+        _require_admin_token(request)
     text, content_type = services_of(request).metrics.text()
     return web.Response(body=text, headers={"Content-Type": content_type})
 
 
-def _operators(request: web.Request) -> Services:
+def _require_admin_token(request: web.Request) -> Services:
     services = services_of(request)
     sent = request.headers.get("Authorization", "")
-    wanted = f"Bearer {services.settings.admin_token}"
-    if not hmac.compare_digest(sent.encode(), wanted.encode()):
-        raise Refusal(401, "not_signed_in", "send the admin token from admin.json")
+    expected = f"Bearer {services.settings.admin_token}"
+    if not hmac.compare_digest(sent.encode(), expected.encode()):
+        raise ApiError(401, "not_signed_in", "send the admin token from admin.json")
     return services
 
 
@@ -142,28 +150,30 @@ async def require_access_key(
     request: web.Request, handler: Handler
 ) -> web.StreamResponse:
     """Refuse a request that lacks the shop's access key, except for a health check."""
-    sent = request.headers.get(ACCESS_HEADER, "").encode(errors="replace")
-    wanted = str(services_of(request).settings.access_key).encode()
-    if request.path not in HEALTH_CHECKS and not hmac.compare_digest(sent, wanted):
-        raise Refusal(401, "not_signed_in", f"send the header {ACCESS_HEADER}")
+    sent = request.headers.get(ACCESS_KEY_HEADER, "").encode(errors="replace")
+    expected = str(services_of(request).settings.access_key).encode()
+    if request.path not in HEALTH_CHECK_PATHS and not hmac.compare_digest(
+        sent, expected
+    ):
+        raise ApiError(401, "not_signed_in", f"send the header {ACCESS_KEY_HEADER}")
     return await handler(request)
 
 
-async def live(_: web.Request) -> web.Response:
+async def check_liveness(_: web.Request) -> web.Response:
     """Report liveness, which requires only that the process responds."""
-    return answer({"live": True})
+    return json_response({"live": True})
 
 
-async def ready(request: web.Request) -> web.Response:
+async def check_readiness(request: web.Request) -> web.Response:
     """Report readiness, which requires a reachable database with the shop's tables."""
     try:
         await services_of(request).reads.primary.read("SELECT FROM shop_state")
     except (DatabaseUnavailable, Overloaded) as error:
-        return answer({"ready": False, "because": str(error)}, 503)
-    return answer({"ready": True})
+        return json_response({"ready": False, "because": str(error)}, 503)
+    return json_response({"ready": True})
 
 
-async def health(request: web.Request) -> web.Response:
+async def check_health(request: web.Request) -> web.Response:
     """Respond to the load balancer's health check.
 
     A server that is shutting down, or is waiting for a schema migration, returns 404.
@@ -171,5 +181,5 @@ async def health(request: web.Request) -> web.Response:
     """
     services = services_of(request)
     if services.draining or services.is_behind:
-        return answer({"draining": services.draining}, 404)
-    return answer({"draining": False})
+        return json_response({"draining": services.draining}, 404)
+    return json_response({"draining": False})

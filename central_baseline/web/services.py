@@ -28,35 +28,51 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 
 from chandlery.central_baseline.db.accounts import Account
 from chandlery.central_baseline.db.database import (
-    NOBODY,
+    ANONYMOUS_ACCOUNT_ID,
+    ClosedIdempotencyKeyError,
     Database,
+    DatabaseReader,
     DatabaseUnavailable,
     OutcomeUnknown,
     Overloaded,
-    Readable,
     ReadRouter,
-    ReferenceClosed,
 )
-from chandlery.central_baseline.shop.catalogue_view import Cache, CatalogueView
-from chandlery.central_baseline.shop.selling import Seller
+from chandlery.central_baseline.shop.catalogue_view import (
+    CatalogueView,
+    ReadThroughCache,
+)
+from chandlery.central_baseline.shop.selling import OrderService
 from chandlery.central_baseline.web.messages import (
     RETRY_AFTER_S,
-    Refusal,
-    answer,
-    closed_refusal,
-    outcome_refusal,
+    ApiError,
+    closed_reference_error,
+    database_failure_error,
+    json_response,
 )
 from chandlery.central_baseline.web.sessions import (
-    ACCOUNT,
-    COOKIE,
+    ACCOUNT_ID_KEY,
     SAFE_METHODS,
-    Passwords,
-    Sessions,
+    SESSION_COOKIE,
+    PasswordVerifier,
+    SessionStore,
 )
 from chandlery.central_baseline.web.settings import WebSettings
-from chandlery.common.showing import shown_traceback
+from chandlery.common.showing import format_redacted_traceback
 
-BUCKETS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 10)
+LATENCY_BUCKETS_S = (
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1,
+    2.5,
+    10,
+)
 
 
 class Metrics:
@@ -68,77 +84,85 @@ class Metrics:
 
     def __init__(self) -> None:
         self._registry = CollectorRegistry()
-        self._requests = Counter(
+        self._request_counter = Counter(
             "shop_requests_total",
             "Completed requests, by method, route and status",
             ("method", "route", "status"),
             registry=self._registry,
         )
-        self._seconds = Histogram(
+        self._latency_histogram = Histogram(
             "shop_request_seconds",
             "Request latency in seconds, by route",
             ("route",),
-            buckets=BUCKETS_S,
+            buckets=LATENCY_BUCKETS_S,
             registry=self._registry,
         )
-        self._children: dict[tuple[str, str, int], tuple[Counter, Histogram]] = {}
+        self._labelled_metrics: dict[
+            tuple[str, str, int], tuple[Counter, Histogram]
+        ] = {}
         self.in_flight = Gauge(
             "shop_requests_in_flight", "Requests in progress", registry=self._registry
         )
-        self.orders = Counter(
+        self.order_counter = Counter(
             "shop_orders_total",
             "Acknowledged orders, either new or retried (again)",
             ("answer",),
             registry=self._registry,
         )
-        self._new, self._again = map(self.orders.labels, ("new", "again"))
-        self._cache = Gauge(
+        self._new_orders, self._replayed_orders = map(
+            self.order_counter.labels, ("new", "again")
+        )
+        self._cache_gauge = Gauge(
             "shop_cache_total",
             "Catalogue reads served by the cache (hit) or by the database (miss)",
             ("result",),
             registry=self._registry,
         )
 
-    def watch_cache(self, cache: Cache) -> None:
+    def export_cache_counters(self, cache: ReadThroughCache) -> None:
         """Export the cache's hit and miss counters."""
-        self._cache.labels("hit").set_function(lambda: float(cache.hits))
-        self._cache.labels("miss").set_function(lambda: float(cache.misses))
+        self._cache_gauge.labels("hit").set_function(lambda: float(cache.hits))
+        self._cache_gauge.labels("miss").set_function(lambda: float(cache.misses))
 
-    def count(self, method: str, route: str, status: int, seconds: float) -> None:
+    def record_request(
+        self, method: str, route: str, status: int, seconds: float
+    ) -> None:
         """Record a completed request and its latency."""
         key = (method, route, status)
-        if key not in self._children:
+        if key not in self._labelled_metrics:
             # Cache the result of `labels()` for each method, route and status. Calling
             # `labels()` costs more than updating the metric, and there are few
             # combinations.
-            self._children[key] = (
-                self._requests.labels(method, route, str(status)),
-                self._seconds.labels(route),
+            self._labelled_metrics[key] = (
+                self._request_counter.labels(method, route, str(status)),
+                self._latency_histogram.labels(route),
             )
-        requests, timings = self._children[key]
+        requests, timings = self._labelled_metrics[key]
         requests.inc()
         timings.observe(seconds)
 
     def count_orders(self, number: int, replayed: bool) -> None:
         """Count acknowledged orders."""
-        (self._again if replayed else self._new).inc(number)
+        (self._replayed_orders if replayed else self._new_orders).inc(number)
 
     def text(self) -> tuple[bytes, str]:
         """Return the metrics in Prometheus text format, and their content type."""
         return generate_latest(self._registry), CONTENT_TYPE_LATEST
 
 
-FLUSH_S = 0.1
-MAX_LINES = 500  # The access log is flushed early when this many lines are buffered.
+FLUSH_INTERVAL_S = 0.1
+MAX_BUFFERED_LINES = (
+    500  # The access log is flushed early when this many lines are buffered.
+)
 
 
 class AccessLog:
     """A buffered access log with one JSON line per request.
 
     Buffering saves CPU time, because a write call costs as much as formatting the line.
-    The buffer is flushed within `FLUSH_S` seconds, when it is full, and before a
-    graceful shutdown. A killed server loses at most the last `FLUSH_S` seconds of its
-    log.
+    The buffer is flushed within `FLUSH_INTERVAL_S` seconds, when it is full, and before
+    a graceful shutdown. A killed server loses at most the last `FLUSH_INTERVAL_S`
+    seconds of its log.
     """
 
     def __init__(self, file: BinaryIO) -> None:
@@ -148,9 +172,9 @@ class AccessLog:
     def add(self, fields: Mapping[str, object]) -> None:
         """Log one request."""
         if not self._lines:
-            asyncio.get_running_loop().call_later(FLUSH_S, self.flush)
+            asyncio.get_running_loop().call_later(FLUSH_INTERVAL_S, self.flush)
         self._lines.append(orjson.dumps(fields, option=orjson.OPT_APPEND_NEWLINE))
-        if len(self._lines) >= MAX_LINES:
+        if len(self._lines) >= MAX_BUFFERED_LINES:
             self.flush()
 
     def flush(self) -> None:
@@ -168,10 +192,10 @@ class Services:
     settings: WebSettings
     primary: Database
     reads: ReadRouter
-    seller: Seller
-    sessions: Sessions
-    passwords: Passwords
-    cache: Cache
+    seller: OrderService
+    sessions: SessionStore
+    passwords: PasswordVerifier
+    cache: ReadThroughCache
     catalogue: CatalogueView
     access_log: AccessLog
     metrics: Metrics = field(default_factory=Metrics)
@@ -185,42 +209,53 @@ class Services:
         self.metrics.in_flight.set_function(lambda: self.in_flight)
 
 
-SERVICES = web.AppKey("services", Services)
+SERVICES_KEY = web.AppKey("services", Services)
 
 
 # This header carries the time of the client's last write, in milliseconds since the
 # epoch.
-WRITTEN = "X-Written"
-WRITTEN_COOKIE = "written"
+LAST_WRITE_HEADER = "X-Written"
+LAST_WRITE_COOKIE = "written"
 
 
-def reader_of(request: web.Request, account_id: int = NOBODY) -> Readable:
+def choose_request_reader(
+    request: web.Request, account_id: int = ANONYMOUS_ACCOUNT_ID
+) -> DatabaseReader:
     """Choose the database for this request's reads (see `ReadRouter`)."""
-    return services_of(request).reads.reader(account_id, written_ago_s(request))
+    return services_of(request).reads.choose_reader(
+        account_id, seconds_since_last_write(request)
+    )
 
 
-def written_ago_s(request: web.Request) -> float | None:
+def seconds_since_last_write(request: web.Request) -> float | None:
     """Return the seconds since the client's last write, or None if the request does not
     report one.
     """
-    said = request.headers.get(WRITTEN) or request.cookies.get(WRITTEN_COOKIE)
-    if said is not None and said.isascii() and said.isdigit() and len(said) < 16:
-        return max(0.0, time.time() - int(said) / 1000)
+    written_stamp = request.headers.get(LAST_WRITE_HEADER) or request.cookies.get(
+        LAST_WRITE_COOKIE
+    )
+    if (
+        written_stamp is not None
+        and written_stamp.isascii()
+        and written_stamp.isdigit()
+        and len(written_stamp) < 16
+    ):
+        return max(0.0, time.time() - int(written_stamp) / 1000)
     return None
 
 
 def services_of(request: web.Request) -> Services:
-    return request.app[SERVICES]
+    return request.app[SERVICES_KEY]
 
 
-async def asked_by(request: web.Request) -> tuple[Services, Account]:
+async def authenticate_request(request: web.Request) -> tuple[Services, Account]:
     """Authenticate a request, and return the web server's `Services` object and the
     caller's account.
 
     Raises a Refusal (an HTTP error response) if the request has no valid session.
     """
     services = services_of(request)
-    return services, await services.sessions.account_of(request)
+    return services, await services.sessions.authenticate(request)
 
 
 MAX_IN_FLIGHT = 512
@@ -232,18 +267,18 @@ The limit can be high because catalogue requests share one database query. Servi
 a request is as cheap as rejecting it.
 """
 # Every 401 response must include a challenge (RFC 9110, 15.5.2).
-CHALLENGE = 'Bearer realm="shop"'
-REQUEST_ID = "X-Request-Id"
+AUTH_CHALLENGE = 'Bearer realm="shop"'
+REQUEST_ID_HEADER = "X-Request-Id"
 # Key for storing a purchase's database time, in milliseconds, on the aiohttp request.
 # The access log reports this value.
-DATABASE_MS = web.RequestKey("database_ms", float)
-MAX_REQUEST_ID = 64
+DATABASE_MS_KEY = web.RequestKey("database_ms", float)
+MAX_REQUEST_ID_LENGTH = 64
 # Requests to these health check paths are never rejected because of overload, and never
 # logged.
-PROBES = frozenset({"/health", "/live", "/ready"})
+HEALTH_CHECK_PATHS = frozenset({"/health", "/live", "/ready"})
 # A price quote changes nothing, so this route counts as a read although its method is
 # POST.
-QUOTE = "/api/quote"
+QUOTE_PATH = "/api/quote"
 
 ERROR_LOG = logging.getLogger("chandlery.web")
 
@@ -251,59 +286,67 @@ _HTTP_REASONS = {404: "no_such_page", 405: "method_not_allowed", 413: "body_too_
 
 
 @web.middleware
-async def around(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def request_middleware(
+    request: web.Request, handler: Handler
+) -> web.StreamResponse:
     """Shed load, turn exceptions into error responses, and record each request.
 
     This is the web tier's only middleware.
     """
     services = services_of(request)
-    began = time.perf_counter()
+    started_s = time.perf_counter()
     request_id = _request_id(request)
-    is_read = request.method in SAFE_METHODS or request.path == QUOTE
+    is_read = request.method in SAFE_METHODS or request.path == QUOTE_PATH
     services.in_flight += 1
     services.reads_in_flight += is_read
-    is_shed = _is_overloaded(services, is_read) and request.path not in PROBES
+    is_shed = (
+        _is_overloaded(services, is_read) and request.path not in HEALTH_CHECK_PATHS
+    )
     try:
         if is_shed:
-            raise Refusal(
+            raise ApiError(
                 503,
                 "overloaded",
                 "too many concurrent requests; this one had no effect",
                 {"Retry-After": RETRY_AFTER_S},
             )
         response = await handler(request)
-    except Refusal as refusal:
-        response = _refused(refusal)
-    except ReferenceClosed:
-        response = _refused(closed_refusal())
+    except ApiError as refusal:
+        response = _error_response(refusal)
+    except ClosedIdempotencyKeyError:
+        response = _error_response(closed_reference_error())
     except (DatabaseUnavailable, OutcomeUnknown, Overloaded) as outcome:
-        unsure = outcome_refusal(outcome)
+        unsure = database_failure_error(outcome)
         ERROR_LOG.warning("%s: %s", unsure.reason, outcome)
-        response = _refused(unsure)
+        response = _error_response(unsure)
     except web.HTTPException as error:
         reason = _HTTP_REASONS.get(error.status, "refused")
         # Keep headers such as Allow on a 405, but replace the body with the API's error
         # format.
-        told = {n: v for n, v in error.headers.items() if not n.startswith("Content-")}
-        response = _refused(Refusal(error.status, reason, error.reason, told))
+        error_headers = {
+            n: v for n, v in error.headers.items() if not n.startswith("Content-")
+        }
+        response = _error_response(
+            ApiError(error.status, reason, error.reason, error_headers)
+        )
     except Exception as error:
         # Log the traceback with possible secrets redacted. A library's error message
         # may repeat the library's input, such as a password.
-        trace = shown_traceback(error)
+        trace = format_redacted_traceback(error)
         ERROR_LOG.error("unexpected error, request %s\n%s", request_id, trace)
-        response = _refused(
-            Refusal(500, "internal_error", "internal error; see the log")
+        response = _error_response(
+            ApiError(500, "internal_error", "internal error; see the log")
         )
     finally:
         services.in_flight -= 1
         services.reads_in_flight -= is_read
-    response.headers[REQUEST_ID] = request_id
-    _note_write(services, request, response)
+    response.headers[REQUEST_ID_HEADER] = request_id
+    _record_write(services, request, response)
     if services.draining:
         response.force_close()
     is_routine = is_read and response.status < 400 and not services.settings.log_reads
-    seconds = time.perf_counter() - began
-    _account_for(services, request, response, seconds, not (is_routine or is_shed))
+    seconds = time.perf_counter() - started_s
+    _record_request(services, request, response, seconds, not (is_routine or is_shed))
     return response
 
 
@@ -312,15 +355,15 @@ def _is_overloaded(services: Services, is_read: bool) -> bool:
     return too_many_reads or services.in_flight > MAX_IN_FLIGHT
 
 
-def _refused(refusal: Refusal) -> web.Response:
-    response = answer(refusal.document, refusal.status)
+def _error_response(refusal: ApiError) -> web.Response:
+    response = json_response(refusal.json_body, refusal.status)
     response.headers.update(refusal.headers)
     if refusal.status == 401:
-        response.headers["WWW-Authenticate"] = CHALLENGE
+        response.headers["WWW-Authenticate"] = AUTH_CHALLENGE
     return response
 
 
-def _note_write(
+def _record_write(
     services: Services, request: web.Request, response: web.StreamResponse
 ) -> None:
     """Record that a request may have written to the database.
@@ -334,20 +377,20 @@ def _note_write(
     reads = services.reads
     # Record the write even if the request failed, because a failed request may still
     # have committed.
-    if ACCOUNT in request:
-        reads.wrote(request[ACCOUNT])
+    if ACCOUNT_ID_KEY in request:
+        reads.record_write(request[ACCOUNT_ID_KEY])
     elif not reads.has_replicas:
         # Skip the last-write timestamp for this unauthenticated request (a login or a
         # price quote, for example). There are no replicas, so all reads go to the
         # primary anyway.
         return
     now_ms = str(int(time.time() * 1000))
-    response.headers[WRITTEN] = now_ms
-    if COOKIE in request.cookies and isinstance(response, web.Response):
-        response.set_cookie(WRITTEN_COOKIE, now_ms, httponly=True, samesite="Lax")
+    response.headers[LAST_WRITE_HEADER] = now_ms
+    if SESSION_COOKIE in request.cookies and isinstance(response, web.Response):
+        response.set_cookie(LAST_WRITE_COOKIE, now_ms, httponly=True, samesite="Lax")
 
 
-def _account_for(
+def _record_request(
     services: Services,
     request: web.Request,
     response: web.StreamResponse,
@@ -356,19 +399,19 @@ def _account_for(
 ) -> None:
     resource = request.match_info.route.resource
     route = resource.canonical if resource is not None else "unknown"
-    services.metrics.count(request.method, route, response.status, seconds)
-    if is_logged and route not in PROBES:
+    services.metrics.record_request(request.method, route, response.status, seconds)
+    if is_logged and route not in HEALTH_CHECK_PATHS:
         line = {
             "at": time.time(),
             "server": services.settings.name,
-            "request": response.headers[REQUEST_ID],
+            "request": response.headers[REQUEST_ID_HEADER],
             "method": request.method,
             "route": route,
             "status": response.status,
             "ms": round(seconds * 1000, 3),
         }
-        if DATABASE_MS in request:
-            line["database_ms"] = request[DATABASE_MS]
+        if DATABASE_MS_KEY in request:
+            line["database_ms"] = request[DATABASE_MS_KEY]
         services.access_log.add(line)
 
 
@@ -376,9 +419,12 @@ def _request_id(request: web.Request) -> str:
     """Return the request's X-Request-Id header if it is short and has only letters,
     digits and hyphens. Otherwise return a new random id.
     """
-    given = request.headers.get(REQUEST_ID, "")
-    if 1 <= len(given) <= MAX_REQUEST_ID and given.replace("-", "").isalnum():
-        return given
+    header_value = request.headers.get(REQUEST_ID_HEADER, "")
+    if (
+        1 <= len(header_value) <= MAX_REQUEST_ID_LENGTH
+        and header_value.replace("-", "").isalnum()
+    ):
+        return header_value
     return new_request_id()
 
 

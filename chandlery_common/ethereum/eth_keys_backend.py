@@ -26,8 +26,8 @@ class Libsecp256k1Backend(NativeECCBackend):
 
     def ecdsa_sign(self, msg_hash: bytes, private_key: PrivateKey) -> Signature:
         """Sign a digest."""
-        made = self._curve.sign(msg_hash, private_key.to_bytes())
-        return Signature(made, backend=self)
+        signature = self._curve.sign(msg_hash, private_key.to_bytes())
+        return Signature(signature, backend=self)
 
     def ecdsa_recover(self, msg_hash: bytes, signature: Signature) -> PublicKey:
         """Recover the signer's public key. Raises BadSignature."""

@@ -2,8 +2,8 @@
 
 `decode` accepts only what `encode` can produce, so that every value has exactly one
 encoding and one hash. It rejects non-canonical encodings, trailing bytes and nesting
-deeper than MAX_DEPTH. Integers are big-endian without leading zeros (see `to_int` and
-`from_int`).
+deeper than MAX_NESTING_DEPTH. Integers are big-endian without leading zeros (see
+`to_int` and `from_int`).
 
 This module is used instead of pyrlp, which is slower (13 us per block header) and has
 no recursion limit.
@@ -12,11 +12,11 @@ no recursion limit.
 from collections.abc import Iterable, Sequence
 from typing import TypeAlias
 
-MAX_DEPTH = 16
-_BYTES = tuple(bytes((number,)) for number in range(256))
-_SMALL = (b"\x80", *_BYTES[1:0x80])
+MAX_NESTING_DEPTH = 16
+_SINGLE_BYTES = tuple(bytes((number,)) for number in range(256))
+_SMALL_INT_ENCODINGS = (b"\x80", *_SINGLE_BYTES[1:0x80])
 """Precomputed encodings of the integers 0 to 127."""
-_STRINGS, _LISTS = (
+_STRING_PREFIXES, _LIST_PREFIXES = (
     tuple(
         bytes((offset + n,)) if n < 56 else bytes((offset + 56, n)) for n in range(256)
     )
@@ -24,40 +24,44 @@ _STRINGS, _LISTS = (
 )
 """Precomputed prefixes of strings and lists, indexed by payload length (0 to 255)."""
 
-Item: TypeAlias = "bytes | Sequence[Item]"
-Decoded: TypeAlias = "bytes | list[Decoded]"
+RlpItem: TypeAlias = "bytes | Sequence[RlpItem]"
+DecodedItem: TypeAlias = "bytes | list[DecodedItem]"
 
 
 class RlpError(ValueError):
     """The bytes are not canonical RLP, or not of the expected shape."""
 
 
-def encode(item: Item) -> bytes:
+def encode(item: RlpItem) -> bytes:
     """Encode bytes, or nested sequences of bytes, as RLP."""
     if isinstance(item, (bytes, bytearray)):
         size = len(item)
         if size == 1 and item[0] < 0x80:
             return bytes(item)
-        return (_STRINGS[size] if size < 256 else _prefix(size, 0x80)) + item
+        return (
+            _STRING_PREFIXES[size] if size < 256 else _long_length_prefix(size, 0x80)
+        ) + item
     return encode_list([encode(part) for part in item])
 
 
 def encode_int(number: int) -> bytes:
     """Encode a non-negative integer below 2**440 as RLP."""
     if number < 0x80:
-        return _SMALL[number]
+        return _SMALL_INT_ENCODINGS[number]
     raw = from_int(number)
-    return _BYTES[0x80 + len(raw)] + raw
+    return _SINGLE_BYTES[0x80 + len(raw)] + raw
 
 
 def encode_list(encoded_items: Iterable[bytes]) -> bytes:
     """Encode a list whose items are already RLP-encoded."""
     payload = b"".join(encoded_items)
     size = len(payload)
-    return (_LISTS[size] if size < 256 else _prefix(size, 0xC0)) + payload
+    return (
+        _LIST_PREFIXES[size] if size < 256 else _long_length_prefix(size, 0xC0)
+    ) + payload
 
 
-def decode(data: bytes) -> Decoded:
+def decode(data: bytes) -> DecodedItem:
     """Decode RLP into bytes or nested lists of bytes. Raises RlpError."""
     item, end = _decode_at(data, 0, len(data), 0)
     if end != len(data):
@@ -67,7 +71,7 @@ def decode(data: bytes) -> Decoded:
 
 def payload_of_list(data: bytes) -> bytes:
     """Return an encoded list without its length prefix. Raises RlpError."""
-    start = _start_of_list(data)
+    start = _list_payload_start(data)
     return data[start:]
 
 
@@ -77,7 +81,7 @@ def split_list(data: bytes, most: int | None = None) -> list[bytes]:
     The parameter `most` is an optional maximum number of items. Raises RlpError if the
     list is malformed or has too many items.
     """
-    start, end = _start_of_list(data), len(data)
+    start, end = _list_payload_start(data), len(data)
     items: list[bytes] = []
     while start < end:
         if len(items) == most:
@@ -87,9 +91,9 @@ def split_list(data: bytes, most: int | None = None) -> list[bytes]:
         if size < 0:  # The item is a single byte.
             stop = start + 1
         # The RLP item is a list, a long string, a one-byte string, or is truncated.
-        # `_bounds` handles and validates these cases.
+        # `_item_bounds` handles and validates these cases.
         elif size > 55 or size == 1 or stop > end:
-            _, _, stop = _bounds(data, start, end)
+            _, _, stop = _item_bounds(data, start, end)
         items.append(data[start:stop])
         start = stop
     return items
@@ -100,7 +104,7 @@ def from_int(number: int) -> bytes:
     return number.to_bytes((number.bit_length() + 7) // 8, "big")
 
 
-def to_int(raw: Decoded, max_bytes: int = 32) -> int:
+def to_int(raw: DecodedItem, max_bytes: int = 32) -> int:
     """Convert minimal big-endian bytes to an integer. Raises RlpError."""
     data = raw if type(raw) is bytes else to_bytes(raw)
     if len(data) > max_bytes or data[:1] == b"\0":
@@ -108,7 +112,7 @@ def to_int(raw: Decoded, max_bytes: int = 32) -> int:
     return int.from_bytes(data, "big")
 
 
-def to_bytes(raw: Decoded, length: int | None = None) -> bytes:
+def to_bytes(raw: DecodedItem, length: int | None = None) -> bytes:
     """Return a decoded item if it is bytes of the given length, or raise RlpError."""
     if isinstance(raw, list):
         raise RlpError("expected bytes, got a list")
@@ -117,7 +121,7 @@ def to_bytes(raw: Decoded, length: int | None = None) -> bytes:
     return raw
 
 
-def to_list(raw: Decoded, length: int | None = None) -> list[Decoded]:
+def to_list(raw: DecodedItem, length: int | None = None) -> list[DecodedItem]:
     """Return a decoded item if it is a list of the given length, or raise RlpError."""
     if not isinstance(raw, list):
         raise RlpError("expected a list, got bytes")
@@ -126,37 +130,39 @@ def to_list(raw: Decoded, length: int | None = None) -> list[Decoded]:
     return raw
 
 
-def _prefix(length: int, offset: int) -> bytes:
+def _long_length_prefix(length: int, offset: int) -> bytes:
     """Return the length prefix for a payload of 256 bytes or more."""
     # Fast path for lengths that fit in two bytes, as for typical transactions and
     # receipts.
     if length < 0x10000:
         return ((offset + 57) << 16 | length).to_bytes(3, "big")
     size = from_int(length)
-    return _BYTES[offset + 55 + len(size)] + size
+    return _SINGLE_BYTES[offset + 55 + len(size)] + size
 
 
-def _start_of_list(data: bytes) -> int:
-    is_list, start, end = _bounds(data, 0, len(data))
+def _list_payload_start(data: bytes) -> int:
+    is_list, start, end = _item_bounds(data, 0, len(data))
     if not is_list or end != len(data):
         raise RlpError("expected one list and nothing after it")
     return start
 
 
-def _decode_at(data: bytes, at: int, limit: int, depth: int) -> tuple[Decoded, int]:
-    if depth > MAX_DEPTH:
-        raise RlpError(f"nested deeper than {MAX_DEPTH}")
-    is_list, start, end = _bounds(data, at, limit)
+def _decode_at(
+    data: bytes, offset: int, limit: int, depth: int
+) -> tuple[DecodedItem, int]:
+    if depth > MAX_NESTING_DEPTH:
+        raise RlpError(f"nested deeper than {MAX_NESTING_DEPTH}")
+    is_list, start, end = _item_bounds(data, offset, limit)
     if not is_list:
         return data[start:end], end
-    items: list[Decoded] = []
+    items: list[DecodedItem] = []
     while start < end:
         size = data[start] - 0x80
         stop = start + 1 + size
-        if size < 0 and depth < MAX_DEPTH:  # The item is a single byte.
+        if size < 0 and depth < MAX_NESTING_DEPTH:  # The item is a single byte.
             items.append(data[start : start + 1])
             start += 1
-        elif -1 < size < 56 and size != 1 and stop <= end and depth < MAX_DEPTH:
+        elif -1 < size < 56 and size != 1 and stop <= end and depth < MAX_NESTING_DEPTH:
             items.append(data[start + 1 : stop])  # The item is a short string.
             start = stop
         else:
@@ -165,27 +171,27 @@ def _decode_at(data: bytes, at: int, limit: int, depth: int) -> tuple[Decoded, i
     return items, end
 
 
-def _bounds(data: bytes, at: int, limit: int) -> tuple[bool, int, int]:
-    """Return (is_list, payload start, payload end) for the item at offset `at`."""
-    if at >= limit:
+def _item_bounds(data: bytes, offset: int, limit: int) -> tuple[bool, int, int]:
+    """Return (is_list, payload start, payload end) for the item at offset `offset`."""
+    if offset >= limit:
         raise RlpError("ends too early")
-    first = data[at]
+    first = data[offset]
     if first < 0x80:
-        return False, at, at + 1
+        return False, offset, offset + 1
     is_list = first >= 0xC0
     size = first - (0xC0 if is_list else 0x80)
-    start = at + 1
+    start = offset + 1
     if size > 55:
         width = size - 55
         start += width
-        if start > limit or data[at + 1] == 0:
+        if start > limit or data[offset + 1] == 0:
             raise RlpError("invalid length prefix")
-        size = int.from_bytes(data[at + 1 : start], "big")
+        size = int.from_bytes(data[offset + 1 : start], "big")
         if size < 56:
             raise RlpError("long form of a short item")
     end = start + size
     if end > limit:
         raise RlpError("ends too early")
-    if not is_list and size == 1 and start == at + 1 and data[start] < 0x80:
+    if not is_list and size == 1 and start == offset + 1 and data[start] < 0x80:
         raise RlpError("prefix before a single small byte")
     return is_list, start, end

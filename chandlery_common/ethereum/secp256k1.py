@@ -14,7 +14,7 @@ Source: secp256k1.h and secp256k1_recovery.h of bitcoin-core/secp256k1.
 from typing import Any
 
 
-def _load() -> tuple[Any, Any, Any]:
+def _load_library() -> tuple[Any, Any, Any]:
     """Import libsecp256k1. Return its cffi `ffi` and `lib` objects and a thread-safe
     secp256k1 context.
     """
@@ -29,15 +29,15 @@ def _load() -> tuple[Any, Any, Any]:
     return btclib_secp256k1.ffi, btclib_secp256k1.lib, ctx
 
 
-ffi, lib, _context = _load()
-ORDER = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141
-_FORMS = {33: 0x102, 65: 0x002}
+ffi, lib, _context = _load_library()
+CURVE_ORDER = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141
+_FORMAT_FLAG_BY_LENGTH = {33: 0x102, 65: 0x002}
 """Maps the length of a serialized public key to the library's flag for that format
 (SECP256K1_EC_COMPRESSED or SECP256K1_EC_UNCOMPRESSED).
 """
-_POINT = ffi.typeof("secp256k1_pubkey *")
-_SIGNATURE = ffi.typeof("secp256k1_ecdsa_recoverable_signature *")
-_BYTES = ffi.typeof("unsigned char[]")
+_PUBLIC_KEY_CTYPE = ffi.typeof("secp256k1_pubkey *")
+_SIGNATURE_CTYPE = ffi.typeof("secp256k1_ecdsa_recoverable_signature *")
+_BYTE_ARRAY_CTYPE = ffi.typeof("unsigned char[]")
 
 
 def public_key(secret: bytes, compressed: bool = False) -> bytes:
@@ -45,29 +45,29 @@ def public_key(secret: bytes, compressed: bool = False) -> bytes:
 
     Raises ValueError if `secret` is not a valid private key.
     """
-    point = ffi.new(_POINT)
+    point = ffi.new(_PUBLIC_KEY_CTYPE)
     _check_length(secret, 32, "a private key")
     if not lib.secp256k1_ec_pubkey_create(_context, point, secret):
         raise ValueError(
             "a private key must be greater than 0 and less than the curve order"
         )
-    return _written(point, 33 if compressed else 65)
+    return _serialize_public_key(point, 33 if compressed else 65)
 
 
 def sign(digest: bytes, secret: bytes) -> bytes:
     """Sign a 32-byte digest. Raises ValueError for an invalid digest or key."""
     _check_length(digest, 32, "a digest")
     _check_length(secret, 32, "a private key")
-    made = ffi.new(_SIGNATURE)
+    signature_buffer = ffi.new(_SIGNATURE_CTYPE)
     if not lib.secp256k1_ecdsa_sign_recoverable(
-        _context, made, digest, secret, ffi.NULL, ffi.NULL
+        _context, signature_buffer, digest, secret, ffi.NULL, ffi.NULL
     ):
         raise ValueError(
             "a private key must be greater than 0 and less than the curve order"
         )
-    signature, recovery_id = ffi.new(_BYTES, 65), ffi.new("int *")
+    signature, recovery_id = ffi.new(_BYTE_ARRAY_CTYPE, 65), ffi.new("int *")
     lib.secp256k1_ecdsa_recoverable_signature_serialize_compact(
-        _context, signature, recovery_id, made
+        _context, signature, recovery_id, signature_buffer
     )
     signature[64] = recovery_id[0]
     return bytes(ffi.buffer(signature))
@@ -80,7 +80,7 @@ def recover(digest: bytes, signature: bytes) -> bytes:
     """
     _check_length(digest, 32, "a digest")
     _check_length(signature, 65, "a signature")
-    parsed, point = ffi.new(_SIGNATURE), ffi.new(_POINT)
+    parsed, point = ffi.new(_SIGNATURE_CTYPE), ffi.new(_PUBLIC_KEY_CTYPE)
     if (
         signature[64] > 3
         or not lib.secp256k1_ecdsa_recoverable_signature_parse_compact(
@@ -89,12 +89,14 @@ def recover(digest: bytes, signature: bytes) -> bytes:
         or not lib.secp256k1_ecdsa_recover(_context, point, parsed, digest)
     ):
         raise ValueError("no public key can be recovered from the signature")
-    return _written(point, 65)
+    return _serialize_public_key(point, 65)
 
 
-def _written(point: object, length: int) -> bytes:
-    written, size = ffi.new(_BYTES, length), ffi.new("size_t *", length)
-    lib.secp256k1_ec_pubkey_serialize(_context, written, size, point, _FORMS[length])
+def _serialize_public_key(point: object, length: int) -> bytes:
+    written, size = ffi.new(_BYTE_ARRAY_CTYPE, length), ffi.new("size_t *", length)
+    lib.secp256k1_ec_pubkey_serialize(
+        _context, written, size, point, _FORMAT_FLAG_BY_LENGTH[length]
+    )
     return bytes(ffi.buffer(written))
 
 

@@ -1,6 +1,6 @@
 """Starts a supervisor's child processes, and reaps them and their descendants.
 
-    with Processes(on_death) as processes:
+    with ProcessManager(on_process_exit) as processes:
         child = processes.start(Command((program, argument), log=path))
         code = await child.exited
 
@@ -32,9 +32,9 @@ IS_LINUX = sys.platform == "linux"
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
 # Errors show at most this many characters of a failed command's output.
-OUTPUT_LIMIT = 4000
+MAX_OUTPUT_CHARS = 4000
 JOB_TIMEOUT_S = 60.0
-CGROUP_SETTING = "CHANDLERY_CGROUP"
+CGROUP_ENV_VAR = "CHANDLERY_CGROUP"
 SHELL_OPERATORS = ("&&", "||", "|", ";", "&", ">", ">>", "<", "2>&1")
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
@@ -66,7 +66,7 @@ class SystemAccount:
     user: int | None = None
     group: int | None = None
 
-    def own(self, path: Path) -> None:
+    def take_ownership(self, path: Path) -> None:
         """Make this OS user the owner of `path`, so that a server that runs as this
         user can write there.
         """
@@ -94,7 +94,7 @@ class Command:
 
 
 @dataclass
-class Child:
+class ChildProcess:
     """A direct child process. `exited` resolves to its return code, which is negative
     for a signal, as in `subprocess`.
     """
@@ -104,25 +104,25 @@ class Child:
     log: Path | None = None
 
 
-OnDeath = Callable[[int, resource.struct_rusage], None]
+ExitCallback = Callable[[int, resource.struct_rusage], None]
 
 
-class Processes:
+class ProcessManager:
     """Starts and reaps all children of this process.
 
     Create only one instance per process, and use it on the main thread.
     """
 
-    def __init__(self, on_death: OnDeath | None = None) -> None:
+    def __init__(self, on_death: ExitCallback | None = None) -> None:
         """Create the process manager.
 
-        The optional callback `on_death(pid, usage)` is called for each reaped process,
-        including adopted orphans.
+        The optional callback `on_process_exit(pid, usage)` is called for each reaped
+        process, including adopted orphans.
         """
-        self._children: dict[int, Child] = {}
-        self._on_death = on_death
+        self._children: dict[int, ChildProcess] = {}
+        self._on_exit = on_death
 
-    def __enter__(self) -> "Processes":
+    def __enter__(self) -> "ProcessManager":
         if IS_LINUX:
             _LIBC.prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
         asyncio.get_running_loop().add_signal_handler(signal.SIGCHLD, self.reap)
@@ -135,7 +135,7 @@ class Processes:
         """Return the log files of the running children."""
         return {child.log for child in self._children.values() if child.log}
 
-    def start(self, command: Command) -> Child:
+    def start(self, command: Command) -> ChildProcess:
         """Start a command without waiting. Raises OSError if it cannot be run."""
         with open(command.log or os.devnull, "ab") as log:
             popen = subprocess.Popen(
@@ -149,10 +149,10 @@ class Processes:
                 group=command.account.group,
                 extra_groups=None if command.account.user is None else [],
                 start_new_session=True,
-                preexec_fn=_before_exec(command),
+                preexec_fn=_make_preexec_hook(command),
             )
         exited = asyncio.get_running_loop().create_future()
-        child = Child(popen.pid, exited, command.log)
+        child = ChildProcess(popen.pid, exited, command.log)
         self._children[popen.pid] = child
         # This class reaps the child itself, with wait4. Setting a return code stops
         # Popen from also trying to wait for it.
@@ -182,7 +182,7 @@ class Processes:
             output = log.read_text(errors="replace")
         if code != 0:
             name = Path(command.argv[0]).name
-            tail = output[-OUTPUT_LIMIT:].strip()
+            tail = output[-MAX_OUTPUT_CHARS:].strip()
             raise StartError(f"{name} failed ({describe_exit(code)}): {tail}")
         return output
 
@@ -195,8 +195,8 @@ class Processes:
                 return
             if pid == 0:
                 return
-            if self._on_death is not None:
-                self._on_death(pid, usage)
+            if self._on_exit is not None:
+                self._on_exit(pid, usage)
             child = self._children.pop(pid, None)
             if child is not None and not child.exited.done():
                 child.exited.set_result(os.waitstatus_to_exitcode(status))
@@ -222,7 +222,7 @@ def component_cgroup(name: str) -> Path | None:
     Return None if the environment variable is unset. The cgroup lets the kernel measure
     and filter the activity of these processes together.
     """
-    folder = os.environ.get(CGROUP_SETTING)
+    folder = os.environ.get(CGROUP_ENV_VAR)
     if not folder:
         return None
     cgroup = Path(folder, name)
@@ -230,7 +230,7 @@ def component_cgroup(name: str) -> Path | None:
     return cgroup
 
 
-def _before_exec(command: Command) -> Callable[[], None]:
+def _make_preexec_hook(command: Command) -> Callable[[], None]:
     parent = os.getpid()
 
     def prepare() -> None:

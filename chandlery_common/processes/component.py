@@ -25,21 +25,21 @@ from pathlib import Path
 from typing import Protocol
 
 from chandlery.common.processes.children import (
-    Child,
+    ChildProcess,
     Command,
     ControlError,
-    Processes,
+    ProcessManager,
     StartError,
     SupervisionError,
     component_cgroup,
     describe_exit,
 )
 from chandlery.common.processes.meter import (
-    MARK,
-    Meter,
+    COMPONENT_ENV_VAR,
+    ResourceMeter,
+    executable_name,
     is_stopped,
-    program_of,
-    read_table,
+    read_process_table,
 )
 
 START_TIMEOUT_S = 30.0
@@ -48,20 +48,20 @@ STOP_TIMEOUT_S = 15.0
 # grows, because each check takes CPU time away from the server.
 READY_POLL_S = 0.03
 MAX_READY_POLL_S = 0.25
-POLL_SLOWS_BY = 1.2
-GONE_POLL_S = 0.01
+POLL_BACKOFF_FACTOR = 1.2
+EXIT_POLL_S = 0.01
 PAUSE_POLL_S = 0.005
-PAUSE_POLLS = 400
-GONE_TIMEOUT_S = 20.0
+MAX_PAUSE_POLLS = 400
+EXIT_TIMEOUT_S = 20.0
 # A start error shows this many characters from the end of the server's log.
-LOG_TAIL = 1500
-POSIX = "/dev/shm/PostgreSQL."
-SYSTEM_V = "/SYSV"
+LOG_TAIL_CHARS = 1500
+POSIX_SHM_PREFIX = "/dev/shm/PostgreSQL."
+SYSV_SHM_PREFIX = "/SYSV"
 IPC_RMID = 0
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
-RunJob = Callable[[Command], Awaitable[str]]
-OnDead = Callable[["Component"], None]
+JobRunner = Callable[[Command], Awaitable[str]]
+FailureCallback = Callable[["Component"], None]
 
 
 class ServerProcess(Protocol):
@@ -84,7 +84,7 @@ class ServerProcess(Protocol):
     def address(self) -> str:
         """The host:port at which clients reach the server, for display only."""
 
-    async def prepare(self, run: RunJob) -> None:
+    async def prepare(self, run: JobRunner) -> None:
         """Create the files that the process needs, if missing."""
 
     def command(self) -> Command:
@@ -97,7 +97,7 @@ class ServerProcess(Protocol):
         """Finish any setup that needs a running server. Called after every start."""
 
 
-class Program:
+class SimpleServer:
     """A server that needs no preparation and is ready as soon as it has started."""
 
     stop_signal = signal.SIGTERM
@@ -107,7 +107,7 @@ class Program:
         self.address = address
         self._command = command
 
-    async def prepare(self, run: RunJob) -> None:
+    async def prepare(self, run: JobRunner) -> None:
         """Do nothing, because the program needs no files."""
 
     def command(self) -> Command:
@@ -121,8 +121,9 @@ class Program:
 
 
 @dataclass
-class Segments:
-    """The shared memory segments of a PostgreSQL server: POSIX files and System V ids.
+class SharedMemorySegments:
+    """The shared memory segments of a PostgreSQL server: POSIX files and
+    System V ids.
 
     These segments survive kill -9. PostgreSQL removes them only on its next start in
     the same data directory, which may never happen. To avoid a leak, the supervisor
@@ -135,21 +136,21 @@ class Segments:
     files: set[Path] = field(default_factory=set)
     ids: set[int] = field(default_factory=set)
 
-    def note(self, pids: Iterable[int]) -> None:
+    def record_mapped(self, pids: Iterable[int]) -> None:
         """Record the shared memory segments that the given processes have mapped."""
         for pid in pids:
             with contextlib.suppress(OSError):
-                self._note_maps(Path(f"/proc/{pid}/maps").read_text())
+                self._record_from_maps(Path(f"/proc/{pid}/maps").read_text())
 
-    def _note_maps(self, text: str) -> None:
+    def _record_from_maps(self, text: str) -> None:
         for line in text.splitlines():
             # The columns are address, permissions, offset, device, inode and name.
-            words = line.split(maxsplit=5)
-            name = words[5].removesuffix(" (deleted)") if len(words) == 6 else ""
-            if name.startswith(POSIX):
+            columns = line.split(maxsplit=5)
+            name = columns[5].removesuffix(" (deleted)") if len(columns) == 6 else ""
+            if name.startswith(POSIX_SHM_PREFIX):
                 self.files.add(Path(name))
-            elif name.startswith(SYSTEM_V):
-                self.ids.add(int(words[4]))
+            elif name.startswith(SYSV_SHM_PREFIX):
+                self.ids.add(int(columns[4]))
 
     def remove(self) -> None:
         """Remove all recorded segments, ignoring any that no longer exist."""
@@ -162,8 +163,8 @@ class Segments:
         self.ids.clear()
 
 
-def _ignore(_: "Component") -> None:
-    """Do nothing. This is the default `on_dead` callback."""
+def _ignore_failure(_: "Component") -> None:
+    """Do nothing. This is the default `on_failure` callback."""
 
 
 class RunState(StrEnum):
@@ -183,20 +184,20 @@ class Component:
         self.servers = servers
         self.state = RunState.STOPPED
         self.restarts = 0
-        self.exit: str | None = None
+        self.exit_description: str | None = None
         # Return code of the server process that caused the last failure. As in
         # `subprocess`, a negative code means a signal. The value is None after a failed
         # start.
         self.exit_code: int | None = None
         # Seconds for which the component ran before its most recent failure.
-        self.lived_s = 0.0
+        self.last_uptime_s = 0.0
         self.failed_starts = 0  # Number of consecutive failed starts.
-        self.on_dead: OnDead = _ignore
-        self._children: dict[str, Child] = {}
+        self.on_failure: FailureCallback = _ignore_failure
+        self._children: dict[str, ChildProcess] = {}
         self._started_at = 0.0
-        self._changing = asyncio.Lock()
+        self._state_lock = asyncio.Lock()
 
-    def attach(self, processes: Processes, meter: Meter) -> None:
+    def attach(self, processes: ProcessManager, meter: ResourceMeter) -> None:
         """Give the component the supervisor's process launcher and resource meter. Call
         this once, before starting the component.
         """
@@ -221,7 +222,7 @@ class Component:
         """Start the servers in order, waiting until each is ready before starting the
         next. Raises StartError.
         """
-        async with self._changing:
+        async with self._state_lock:
             if self.state in {RunState.RUNNING, RunState.PAUSED}:
                 return
             self.state = RunState.STARTING
@@ -230,9 +231,9 @@ class Component:
                     await self._start_server(server)
             except Exception as error:
                 # On any error, stop the servers that were already started.
-                await self._kill_tree()
+                await self._kill_process_tree()
                 self.failed_starts += 1
-                self._become_dead(f"did not start: {error}".splitlines()[0][:200])
+                self._mark_dead(f"did not start: {error}".splitlines()[0][:200])
                 if isinstance(error, SupervisionError):
                     raise
                 raise StartError(f"{self.name}: {error}") from error
@@ -253,11 +254,11 @@ class Component:
         more. Servers that define a `quit_signal` then get that signal. They exit
         without draining connections or transferring leadership.
         """
-        async with self._changing:
+        async with self._state_lock:
             was_paused = self.state is RunState.PAUSED
             self.state = RunState.STOPPED
             if was_paused:
-                self._signal_tree(signal.SIGCONT)
+                self._signal_process_tree(signal.SIGCONT)
             for server in reversed(self.servers):
                 child = self._children.get(server.name)
                 if child is not None:
@@ -265,15 +266,15 @@ class Component:
                     if not hand_over:
                         number = getattr(server, "quit_signal", number)
                     await self._stop_child(child, number)
-            await self._kill_tree()
+            await self._kill_process_tree()
 
     async def kill(self) -> None:
         """Send SIGKILL to all processes of the component."""
-        async with self._changing:
+        async with self._state_lock:
             if self.state in {RunState.STOPPED, RunState.DEAD}:
                 return
-            await self._kill_tree()
-            self._become_dead(code=-signal.SIGKILL)
+            await self._kill_process_tree()
+            self._mark_dead(code=-signal.SIGKILL)
 
     def kill_process(self, program: str) -> int:
         """Send SIGKILL to the main process of the executable named `program`, and
@@ -282,10 +283,12 @@ class Component:
         For example, this can kill `postgres` while Patroni, which manages it, keeps
         running. Raises ControlError if the component has no such process.
         """
-        pids = self._meter.tree(self.name)
-        table = read_table()
-        named = [pid for pid in pids if pid in table and program_of(pid) == program]
-        tops = [pid for pid in named if table[pid].parent not in named]
+        pids = self._meter.scan_pids(self.name)
+        table = read_process_table()
+        matching_pids = [
+            pid for pid in pids if pid in table and executable_name(pid) == program
+        ]
+        tops = [pid for pid in matching_pids if table[pid].parent not in matching_pids]
         if not tops:
             raise ControlError(f"{self.name} runs no process '{program[:40]}'")
         os.kill(tops[0], signal.SIGKILL)
@@ -298,10 +301,10 @@ class Component:
         busy machine. A process that is blocked on disk I/O may stop later.
         """
         if self.state is RunState.RUNNING:
-            tree = self._meter.tree(self.name)
+            tree = self._meter.scan_pids(self.name)
             _signal_all(tree, signal.SIGSTOP)
             self.state = RunState.PAUSED
-            for _ in range(PAUSE_POLLS):
+            for _ in range(MAX_PAUSE_POLLS):
                 if all(map(is_stopped, tree)):
                     break
                 await asyncio.sleep(PAUSE_POLL_S)
@@ -309,16 +312,16 @@ class Component:
     def resume(self) -> None:
         """Send SIGCONT to all processes of a paused component."""
         if self.state is RunState.PAUSED:
-            self._signal_tree(signal.SIGCONT)
+            self._signal_process_tree(signal.SIGCONT)
             self.state = RunState.RUNNING
 
     async def _start_server(self, server: ServerProcess) -> None:
         await server.prepare(self._processes.run)
         command = server.command()
-        env = {**command.env, MARK: self._meter.mark(self.name)}
+        env = {**command.env, COMPONENT_ENV_VAR: self._meter.component_tag(self.name)}
         cgroup = component_cgroup(self.name)
         child = self._processes.start(replace(command, env=env, cgroup=cgroup))
-        self._meter.adopt(self.name, child.pid)
+        self._meter.track_child(self.name, child.pid)
         self._children[server.name] = child
         child.exited.add_done_callback(lambda _: self._on_exit(child))
         # Some servers set a longer timeout to allow for crash recovery or a leader
@@ -328,37 +331,37 @@ class Component:
         pause_s = READY_POLL_S
         while not await server.is_ready():
             if child.exited.done() or time.monotonic() > deadline:
-                how = (
+                cause = (
                     f"ended with {describe_exit(child.exited.result())}"
                     if child.exited.done()
                     else f"was not ready after {timeout_s:.0f} s"
                 )
                 tail = ""
                 if command.log is not None and command.log.exists():
-                    tail = command.log.read_text(errors="replace")[-LOG_TAIL:]
+                    tail = command.log.read_text(errors="replace")[-LOG_TAIL_CHARS:]
                 raise StartError(
-                    f"{self.name}: {server.name} at {server.address} {how}; "
+                    f"{self.name}: {server.name} at {server.address} {cause}; "
                     f"log {command.log}:\n{tail.strip()}"
                 )
             await asyncio.sleep(pause_s)
-            pause_s = min(pause_s * POLL_SLOWS_BY, MAX_READY_POLL_S)
+            pause_s = min(pause_s * POLL_BACKOFF_FACTOR, MAX_READY_POLL_S)
         await server.after_ready()
 
-    def _on_exit(self, child: Child) -> None:
+    def _on_exit(self, child: ChildProcess) -> None:
         """Handle the unexpected exit of a server process.
 
         Kill all other processes in the same group of servers, and mark the group as
         dead. Do nothing if the group is being started or stopped.
         """
-        if self._changing.locked() or self.state not in {
+        if self._state_lock.locked() or self.state not in {
             RunState.RUNNING,
             RunState.PAUSED,
         }:
             return
-        self._burial = asyncio.get_running_loop().create_task(self._die(child))
+        self._burial = asyncio.get_running_loop().create_task(self._handle_crash(child))
 
-    async def _die(self, child: Child) -> None:
-        async with self._changing:
+    async def _handle_crash(self, child: ChildProcess) -> None:
+        async with self._state_lock:
             if self.state in {RunState.RUNNING, RunState.PAUSED}:
                 await self._clean_up_after_exit()
 
@@ -368,17 +371,17 @@ class Component:
             for child in self._children.values()
             if child.exited.done()
         ]
-        await self._kill_tree()
-        self._become_dead(code=codes[0] if codes else -signal.SIGKILL)
+        await self._kill_process_tree()
+        self._mark_dead(code=codes[0] if codes else -signal.SIGKILL)
 
-    def _become_dead(self, how: str = "", code: int | None = None) -> None:
-        self.exit = how if code is None else describe_exit(code)
+    def _mark_dead(self, cause: str = "", code: int | None = None) -> None:
+        self.exit_description = cause if code is None else describe_exit(code)
         self.exit_code = code
-        self.lived_s = self.uptime_s
+        self.last_uptime_s = self.uptime_s
         self.state = RunState.DEAD
-        self.on_dead(self)
+        self.on_failure(self)
 
-    async def _stop_child(self, child: Child, number: signal.Signals) -> None:
+    async def _stop_child(self, child: ChildProcess, number: signal.Signals) -> None:
         if child.exited.done():
             return
         with contextlib.suppress(ProcessLookupError):
@@ -387,26 +390,26 @@ class Component:
             async with asyncio.timeout(STOP_TIMEOUT_S):
                 await asyncio.shield(child.exited)
 
-    async def _kill_tree(self) -> None:
+    async def _kill_process_tree(self) -> None:
         """Kill the component's processes, including orphans, until none is left."""
-        deadline = time.monotonic() + GONE_TIMEOUT_S
-        memory = Segments()
-        while pids := self._meter.tree(self.name):
-            memory.note(pids)
+        deadline = time.monotonic() + EXIT_TIMEOUT_S
+        memory = SharedMemorySegments()
+        while pids := self._meter.scan_pids(self.name):
+            memory.record_mapped(pids)
             _signal_all(pids, signal.SIGKILL)
             self._processes.reap()
             if time.monotonic() > deadline:
                 raise StartError(f"{self.name}: processes survive SIGKILL")
-            await asyncio.sleep(GONE_POLL_S)
+            await asyncio.sleep(EXIT_POLL_S)
         # All of the component's processes have exited. Reap the remaining zombies,
         # which also records their CPU time.
         self._processes.reap()
         self._children.clear()
         memory.remove()
 
-    def _signal_tree(self, number: signal.Signals) -> None:
+    def _signal_process_tree(self, number: signal.Signals) -> None:
         """Signal every live process of the component."""
-        _signal_all(self._meter.tree(self.name), number)
+        _signal_all(self._meter.scan_pids(self.name), number)
 
 
 def _signal_all(pids: list[int], number: signal.Signals) -> None:

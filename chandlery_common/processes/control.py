@@ -2,15 +2,15 @@
 faults by name, without knowing pids.
 
     rows = call_control(DIR / "control.sock", "list")["components"]
-    await ask(path, "kill", component="node1", restart_after_s=5)
+    await request_once(path, "kill", component="node1", restart_after_s=5)
 
 Each request and each response is one line of JSON:
 
     {"id": 1, "op": "kill", "component": "node1"}
     {"id": 1, "ok": true, ...}  or  {"id": 1, "ok": false, "error": "what is wrong"}
 
-Only the socket's owner can connect. Requests are limited to `MAX_LINE` bytes, responses
-to `MAX_ANSWER` bytes, and concurrent connections to `MAX_CLIENTS`.
+Only the socket's owner can connect. Requests are limited to `MAX_REQUEST_BYTES` bytes,
+responses to `MAX_RESPONSE_BYTES` bytes, and concurrent connections to `MAX_CLIENTS`.
 """
 
 import asyncio
@@ -24,18 +24,18 @@ from pathlib import Path
 from shlex import quote
 from typing import Any, cast
 
-from chandlery.common.documents import Unreadable, parse_json, read_json
+from chandlery.common.documents import UnreadableInputError, parse_json, read_json
 from chandlery.common.processes.children import ControlError, SupervisionError
 
-CONTROL_SOCKET = "control.sock"
-MAX_LINE = 64 * 1024
-MAX_ANSWER = 4 * 1024 * 1024
+CONTROL_SOCKET_FILE = "control.sock"
+MAX_REQUEST_BYTES = 64 * 1024
+MAX_RESPONSE_BYTES = 4 * 1024 * 1024
 MAX_CLIENTS = 32
 MAX_SOCKET_PATH_BYTES = 100
-ANSWER_TIMEOUT_S = 30.0
+RESPONSE_TIMEOUT_S = 30.0
 CLOSE_TIMEOUT_S = 1.0  # On shutdown, responses in progress get this long to finish.
 
-Handle = Callable[[str, dict[str, Any]], Awaitable[dict[str, Any]]]
+RequestHandler = Callable[[str, dict[str, Any]], Awaitable[dict[str, Any]]]
 
 
 class ControlServer:
@@ -43,9 +43,9 @@ class ControlServer:
     request)` and sends back the result.
     """
 
-    def __init__(self, path: Path, handle: Handle) -> None:
+    def __init__(self, path: Path, handle: RequestHandler) -> None:
         self._path = path
-        self._handle = handle
+        self._handler = handle
         self._clients: dict[asyncio.StreamWriter, asyncio.Task[None]] = {}
         self._server: asyncio.Server | None = None
 
@@ -58,10 +58,10 @@ class ControlServer:
                 f"{self._path} is too long for a Unix socket: use a directory with a "
                 "shorter path"
             )
-        if _is_served(self._path):
+        if _is_listening(self._path):
             raise ControlError(
-                f"another supervisor runs on {folder_of(self._path)}: stop it first "
-                f"with `{_command(self._path, 'down')}`"
+                f"another supervisor runs on {data_directory_of(self._path)}: stop it "
+                f"first with `{_cli_command_hint(self._path, 'down')}`"
             )
         self._path.unlink(missing_ok=True)
         with ExitStack() as unserved:
@@ -71,7 +71,7 @@ class ControlServer:
             # cannot connect until the socket starts listening below.
             self._path.chmod(0o600)
             self._server = await asyncio.start_unix_server(
-                self._serve, sock=bound, limit=MAX_LINE
+                self._serve_client, sock=bound, limit=MAX_REQUEST_BYTES
             )
             unserved.pop_all()
         return self._server
@@ -89,7 +89,7 @@ class ControlServer:
             await asyncio.wait(self._clients.values(), timeout=CLOSE_TIMEOUT_S)
         self._path.unlink(missing_ok=True)
 
-    async def _serve(
+    async def _serve_client(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         if len(self._clients) >= MAX_CLIENTS:
@@ -98,7 +98,7 @@ class ControlServer:
         self._clients[writer] = cast("asyncio.Task[None]", asyncio.current_task())
         try:
             while line := await reader.readline():
-                writer.write(json.dumps(await self.answer(line)).encode() + b"\n")
+                writer.write(json.dumps(await self.handle_line(line)).encode() + b"\n")
                 await writer.drain()
         except (ValueError, ConnectionError):
             pass  # The request was too long or the client disconnected.
@@ -106,7 +106,7 @@ class ControlServer:
             del self._clients[writer]
             writer.close()
 
-    async def answer(self, line: bytes) -> dict[str, Any]:
+    async def handle_line(self, line: bytes) -> dict[str, Any]:
         """Handle one request line. A failure is returned in the `error` field."""
         number: Any = None
         try:
@@ -114,25 +114,25 @@ class ControlServer:
             if not isinstance(request, dict):
                 raise ControlError("a request must be a JSON object with `id` and `op`")
             number = request.get("id")
-            done = await self._handle(str(request.get("op")), request)
+            done = await self._handler(str(request.get("op")), request)
             return {"id": number, "ok": True, **done}
         except (SupervisionError, LookupError, TypeError, ValueError, OSError) as error:
             return {"id": number, "ok": False, "error": str(error)}
 
 
 def call_control(
-    path: Path, op: str, timeout_s: float = ANSWER_TIMEOUT_S, **fields: Any
+    path: Path, op: str, timeout_s: float = RESPONSE_TIMEOUT_S, **fields: Any
 ) -> dict[str, Any]:
     """Send one request and block until its response arrives. Raises ControlError."""
     try:
         with socket.socket(socket.AF_UNIX) as client:
             client.settimeout(timeout_s)
             client.connect(os.fspath(path))
-            client.sendall(_request(1, op, fields))
+            client.sendall(_encode_request(1, op, fields))
             with client.makefile("rb") as lines:
-                return _answered(lines.readline(MAX_ANSWER), 1)
+                return _parse_response(lines.readline(MAX_RESPONSE_BYTES), 1)
     except OSError as error:
-        raise _unanswered(path, op, error) from None
+        raise _no_response_error(path, op, error) from None
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,12 +167,12 @@ class Control:
     the connection breaks, the next request reconnects.
     """
 
-    def __init__(self, path: Path | str, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
+    def __init__(self, path: Path | str, timeout_s: float = RESPONSE_TIMEOUT_S) -> None:
         self.path = Path(path)
         self._timeout_s = timeout_s
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
         self._lock = asyncio.Lock()
-        self._number = 0
+        self._request_id = 0
 
     async def components(self, sampled: bool = True) -> list[ComponentState]:
         """Return the state of every component.
@@ -182,7 +182,7 @@ class Control:
         two seconds old.
         """
         answer = await self.request("list", sampled=sampled)
-        return [component_state(item) for item in answer.get("components", [])]
+        return [parse_component_state(item) for item in answer.get("components", [])]
 
     async def kill(self, component: str, restart_after_s: float | None = None) -> None:
         """Send SIGKILL to the component's whole process tree.
@@ -213,10 +213,10 @@ class Control:
         async with self._lock:
             try:
                 async with asyncio.timeout(self._timeout_s):
-                    return await self._exchange(op, fields)
+                    return await self._send_and_receive(op, fields)
             except (OSError, ValueError) as error:
                 await self.close()
-                raise _unanswered(self.path, op, error) from None
+                raise _no_response_error(self.path, op, error) from None
             except asyncio.CancelledError:
                 # Disconnect, so that a late response is not matched to the next
                 # request.
@@ -232,19 +232,21 @@ class Control:
             with suppress(OSError):
                 await writer.wait_closed()
 
-    async def _exchange(self, op: str, fields: dict[str, object]) -> dict[str, Any]:
+    async def _send_and_receive(
+        self, op: str, fields: dict[str, object]
+    ) -> dict[str, Any]:
         if self._streams is None:
             self._streams = await asyncio.open_unix_connection(
-                self.path, limit=MAX_ANSWER
+                self.path, limit=MAX_RESPONSE_BYTES
             )
         reader, writer = self._streams
-        self._number += 1
-        writer.write(_request(self._number, op, fields))
+        self._request_id += 1
+        writer.write(_encode_request(self._request_id, op, fields))
         await writer.drain()
-        return _answered(await reader.readline(), self._number)
+        return _parse_response(await reader.readline(), self._request_id)
 
 
-async def ask(
+async def request_once(
     path: Path, op: str, timeout_s: float = 60.0, **fields: Any
 ) -> dict[str, Any]:
     """Send one request over a new connection. Raises ControlError."""
@@ -255,25 +257,27 @@ async def ask(
         await control.close()
 
 
-def socket_in(folder: Path) -> Path:
+def control_socket_path(folder: Path) -> Path:
     """Return the path of the supervisor's control socket, given the data directory of a
     blockchain network or of a centralized shop.
     """
-    return (folder / "run" if (folder / "run").is_dir() else folder) / CONTROL_SOCKET
+    return (
+        folder / "run" if (folder / "run").is_dir() else folder
+    ) / CONTROL_SOCKET_FILE
 
 
-def folder_of(path: Path) -> Path:
+def data_directory_of(path: Path) -> Path:
     """Return the data directory (of a blockchain network or a centralized shop) that
     contains the given control socket.
     """
     return path.parent.parent if path.parent.name == "run" else path.parent
 
 
-def _request(number: int, op: str, fields: dict[str, Any]) -> bytes:
+def _encode_request(number: int, op: str, fields: dict[str, Any]) -> bytes:
     return json.dumps({"id": number, "op": op, **fields}).encode() + b"\n"
 
 
-def _answered(line: bytes, number: int) -> dict[str, Any]:
+def _parse_response(line: bytes, number: int) -> dict[str, Any]:
     """Parse the response to request `number`.
 
     Raises ConnectionError if it is incomplete, and ControlError if it reports an error.
@@ -282,7 +286,7 @@ def _answered(line: bytes, number: int) -> dict[str, Any]:
         raise ConnectionResetError("it closed the connection")
     try:
         answer = parse_json(line, "the supervisor's answer")
-    except Unreadable as error:
+    except UnreadableInputError as error:
         raise ControlError(str(error)) from None
     if not isinstance(answer, dict) or answer.get("id") != number:
         raise ControlError("the supervisor's response does not match the request")
@@ -291,42 +295,42 @@ def _answered(line: bytes, number: int) -> dict[str, Any]:
     return answer
 
 
-def _unanswered(path: Path, op: str, error: Exception) -> ControlError:
+def _no_response_error(path: Path, op: str, error: Exception) -> ControlError:
     if isinstance(error, FileNotFoundError | ConnectionRefusedError):
         return ControlError(
-            f"no supervisor runs on {folder_of(path)}: is the target still up? "
-            f"`{_command(path, 'up')}` starts it"
+            f"no supervisor runs on {data_directory_of(path)}: is the target still up? "
+            f"`{_cli_command_hint(path, 'up')}` starts it"
         )
-    why = str(error) or type(error).__name__
+    reason = str(error) or type(error).__name__
     return ControlError(
-        f"the supervisor of {folder_of(path)} does not answer '{op}': {why}"
+        f"the supervisor of {data_directory_of(path)} does not answer '{op}': {reason}"
     )
 
 
-def _command(path: Path, verb: str) -> str:
+def _cli_command_hint(path: Path, verb: str) -> str:
     """Return a `chandlery` command line that starts or stops a supervisor.
 
     `path` is the supervisor's control socket. `verb` is "up" or "down".
     """
-    folder = folder_of(path)
+    folder = data_directory_of(path)
     if folder == path.parent:
         return f"chandlery network {verb} {quote(str(folder))}"
-    rung = "RUNG"
-    with suppress(Unreadable, LookupError, TypeError):
-        found = read_json(folder / "rung.json")["rung"]
+    topology_name = "RUNG"
+    with suppress(UnreadableInputError, LookupError, TypeError):
+        stored_name = read_json(folder / "rung.json")["rung"]
         # The file rung.json holds the deployment topology's name. Use the name in the
         # suggested shell command only if it consists of letters, because the file could
         # contain anything.
-        rung = found if str(found).isalpha() else rung
-    return f"chandlery central {verb} {rung} --dir {quote(str(folder))}"
+        topology_name = stored_name if str(stored_name).isalpha() else topology_name
+    return f"chandlery central {verb} {topology_name} --dir {quote(str(folder))}"
 
 
-def _is_served(path: Path) -> bool:
+def _is_listening(path: Path) -> bool:
     with socket.socket(socket.AF_UNIX) as probe:
         return probe.connect_ex(os.fspath(path)) == 0
 
 
-def component_state(item: dict[str, Any]) -> ComponentState:
+def parse_component_state(item: dict[str, Any]) -> ComponentState:
     """Convert one row of the response to `list`, filling in missing fields."""
     return ComponentState(
         name=str(item["name"]),

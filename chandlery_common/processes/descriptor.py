@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.common.documents import write_json
-from chandlery.common.processes.control import socket_in
+from chandlery.common.processes.control import control_socket_path
 
-SCHEMA = 1
+SCHEMA_VERSION = 1
 
 
 def publish_target(
@@ -34,13 +34,13 @@ def publish_target(
     faults can be injected. Each entry of `components` has a name and a role.
     """
     described = {
-        "schema": SCHEMA,
+        "schema": SCHEMA_VERSION,
         "world": world,
         "rung": rung,
         "endpoints": [
             {"url": url, "protocol": protocol, "component": name} for name, url in urls
         ],
-        "control": str(socket_in(folder.absolute())),
+        "control": str(control_socket_path(folder.absolute())),
         "components": [dict(component) for component in components],
         "links": [
             {"from": source, "to": target, "address": address}

@@ -1,7 +1,7 @@
 """Measures each component's CPU time, memory and disk I/O, including exited processes.
 
-    meter = Meter()
-    with Processes(meter.on_death): ...
+    meter = ResourceMeter()
+    with Processes(meter.on_process_exit): ...
     meter.sample()
     meter.usage("db1").cpu_seconds
 
@@ -38,11 +38,11 @@ PAGE_BYTES = os.sysconf("SC_PAGESIZE")
 SAMPLE_INTERVAL_S = 2.0
 # The supervisor sets this environment variable in every process that it starts, to
 # identify the process later. The value is "DATA_DIRECTORY:COMPONENT_NAME".
-MARK = "CHANDLERY_COMPONENT"
+COMPONENT_ENV_VAR = "CHANDLERY_COMPONENT"
 
 
 @dataclass(frozen=True)
-class Usage:
+class ResourceUsage:
     """Resource totals since the supervisor started. `rss_bytes` is a current value."""
 
     cpu_seconds: float = 0.0
@@ -52,8 +52,8 @@ class Usage:
     read_bytes: int = 0
     write_bytes: int = 0
 
-    def __add__(self, other: "Usage") -> "Usage":
-        return Usage(
+    def __add__(self, other: "ResourceUsage") -> "ResourceUsage":
+        return ResourceUsage(
             self.cpu_seconds + other.cpu_seconds,
             self.rss_bytes + other.rss_bytes,
             self.read_bytes + other.read_bytes,
@@ -62,7 +62,7 @@ class Usage:
 
 
 @dataclass(frozen=True)
-class Stat:
+class ProcStat:
     """The fields of /proc/PID/stat that the meter uses."""
 
     parent: int
@@ -71,7 +71,7 @@ class Stat:
     dead: bool = False
 
 
-class Meter:
+class ResourceMeter:
     """Attributes processes to components and sums their resource usage."""
 
     def __init__(self, folder: str = "") -> None:
@@ -81,104 +81,120 @@ class Meter:
         distinguish this supervisor's processes from those of other supervisors.
         """
         self._folder = folder
-        self._roots: dict[str, set[int]] = defaultdict(set)
-        self._owner: dict[int, str] = {}
-        self._live: dict[int, Usage] = {}
-        self._shared: dict[int, int] = {}
-        self._dead: dict[str, Usage] = defaultdict(Usage)
+        self._root_pids: dict[str, set[int]] = defaultdict(set)
+        self._component_by_pid: dict[int, str] = {}
+        self._usage_by_pid: dict[int, ResourceUsage] = {}
+        self._shared_bytes_by_pid: dict[int, int] = {}
+        self._exited_usage: dict[str, ResourceUsage] = defaultdict(ResourceUsage)
 
-    def adopt(self, name: str, pid: int) -> None:
+    def track_child(self, name: str, pid: int) -> None:
         """Assign a new direct child process to the component `name`."""
-        self._roots[name].add(pid)
-        self._owner[pid] = name
+        self._root_pids[name].add(pid)
+        self._component_by_pid[pid] = name
 
-    def on_death(self, pid: int, usage: resource.struct_rusage) -> None:
+    def on_process_exit(self, pid: int, usage: resource.struct_rusage) -> None:
         """Add a reaped process's counters to the totals of its component."""
-        name = self._owner.pop(pid, None)
-        last = self._live.pop(pid, Usage())
-        self._shared.pop(pid, None)
+        name = self._component_by_pid.pop(pid, None)
+        last = self._usage_by_pid.pop(pid, ResourceUsage())
+        self._shared_bytes_by_pid.pop(pid, None)
         if name is None:
             return
-        self._roots[name].discard(pid)
-        self._dead[name] += Usage(
+        self._root_pids[name].discard(pid)
+        self._exited_usage[name] += ResourceUsage(
             usage.ru_utime + usage.ru_stime, 0, last.read_bytes, last.write_bytes
         )
 
-    def sample(self) -> dict[int, "Stat"]:
+    def sample(self) -> dict[int, "ProcStat"]:
         """Read /proc once, to discover new descendants and update all counters."""
-        table = read_table()
-        below: dict[int, list[int]] = defaultdict(list)
+        table = read_process_table()
+        children: dict[int, list[int]] = defaultdict(list)
         for pid, stat in table.items():
-            below[stat.parent].append(pid)
+            children[stat.parent].append(pid)
         self._claim_orphans(table)
-        for name in list(self._roots):
-            for pid in self._members(name, table, below):
-                self._owner[pid] = name
-                last = self._live.get(pid, Usage())
-                self._live[pid], self._shared[pid] = _usage(pid, table[pid], last)
-        for pid in [pid for pid in self._live if pid not in table]:
+        for name in list(self._root_pids):
+            for pid in self._component_pids(name, table, children):
+                self._component_by_pid[pid] = name
+                last = self._usage_by_pid.get(pid, ResourceUsage())
+                self._usage_by_pid[pid], self._shared_bytes_by_pid[pid] = (
+                    _read_process_usage(pid, table[pid], last)
+                )
+        for pid in [pid for pid in self._usage_by_pid if pid not in table]:
             # This process has exited and was reaped by its parent. Drop its entry,
             # because its usage is now included in the parent's counters.
-            self._live.pop(pid)
-            self._shared.pop(pid, None)
-            if self._owner.get(pid) and pid not in self._all_roots():
-                self._owner.pop(pid)
+            self._usage_by_pid.pop(pid)
+            self._shared_bytes_by_pid.pop(pid, None)
+            if self._component_by_pid.get(pid) and pid not in self._all_root_pids():
+                self._component_by_pid.pop(pid)
         return table
 
-    def tree(self, name: str) -> list[int]:
+    def scan_pids(self, name: str) -> list[int]:
         """Scan the process table and return the pids of a component's live processes,
         including orphans.
         """
         table = self.sample()
         return [
             pid
-            for pid, owner in self._owner.items()
+            for pid, owner in self._component_by_pid.items()
             if owner == name and pid in table and not table[pid].dead
         ]
 
-    def seen(self, name: str) -> list[int]:
+    def sampled_pids(self, name: str) -> list[int]:
         """Return a component's pids from the last sample, including orphans."""
-        return [pid for pid in self._live if self._owner.get(pid) == name]
+        return [
+            pid for pid in self._usage_by_pid if self._component_by_pid.get(pid) == name
+        ]
 
-    def usage(self, name: str) -> Usage:
+    def usage(self, name: str) -> ResourceUsage:
         """Return a component's resource totals as of the last sample."""
-        mine = self.seen(name)
+        component_usage = self.sampled_pids(name)
         # Count shared memory only once, because all PostgreSQL backend processes map
         # the same shared buffers.
-        shared = max((self._shared.get(pid, 0) for pid in mine), default=0)
-        live = (self._live[pid] for pid in mine)
-        return sum(live, self._dead[name] + Usage(rss_bytes=shared))
+        shared = max(
+            (self._shared_bytes_by_pid.get(pid, 0) for pid in component_usage),
+            default=0,
+        )
+        live = (self._usage_by_pid[pid] for pid in component_usage)
+        return sum(live, self._exited_usage[name] + ResourceUsage(rss_bytes=shared))
 
-    def mark(self, name: str) -> str:
+    def component_tag(self, name: str) -> str:
         """Return the value of the environment variable CHANDLERY_COMPONENT, which
         identifies a component's processes.
         """
         return f"{self._folder}:{name}"
 
-    def _claim_orphans(self, table: Mapping[int, Stat]) -> None:
+    def _claim_orphans(self, table: Mapping[int, ProcStat]) -> None:
         """Assign adopted orphan processes to their components (groups of servers).
 
         Each orphan's environment variable CHANDLERY_COMPONENT names its component.
         """
         for pid, stat in table.items():
-            if stat.parent == os.getpid() and pid not in self._owner and not stat.dead:
-                folder, _, name = read_mark(pid).rpartition(":")
-                if folder == self._folder and name in self._roots:
-                    self._owner[pid] = name
+            if (
+                stat.parent == os.getpid()
+                and pid not in self._component_by_pid
+                and not stat.dead
+            ):
+                folder, _, name = read_component_tag(pid).rpartition(":")
+                if folder == self._folder and name in self._root_pids:
+                    self._component_by_pid[pid] = name
 
-    def _all_roots(self) -> set[int]:
-        return set().union(*self._roots.values()) if self._roots else set()
+    def _all_root_pids(self) -> set[int]:
+        return set().union(*self._root_pids.values()) if self._root_pids else set()
 
-    def _members(
-        self, name: str, table: Mapping[int, Stat], below: Mapping[int, Iterable[int]]
+    def _component_pids(
+        self,
+        name: str,
+        table: Mapping[int, ProcStat],
+        children: Mapping[int, Iterable[int]],
     ) -> list[int]:
-        known = [pid for pid, owner in self._owner.items() if owner == name]
-        todo = [pid for pid in known if pid in table and not table[pid].dead]
-        seen = set(known)
+        owned_pids = [
+            pid for pid, owner in self._component_by_pid.items() if owner == name
+        ]
+        todo = [pid for pid in owned_pids if pid in table and not table[pid].dead]
+        seen = set(owned_pids)
         for pid in todo:  # The list grows during the iteration (breadth-first search).
             fresh = [
                 child
-                for child in below.get(pid, ())
+                for child in children.get(pid, ())
                 if child not in seen and not table[child].dead
             ]
             seen.update(fresh)
@@ -186,18 +202,18 @@ class Meter:
         return todo
 
 
-def read_table() -> dict[int, Stat]:
+def read_process_table() -> dict[int, ProcStat]:
     """Return the process table: all processes on Linux, and only this process's
     descendants elsewhere. Processes that exit during the scan are left out.
     """
-    table: dict[int, Stat] = {}
+    table: dict[int, ProcStat] = {}
     if not IS_LINUX:
         for process in psutil.Process().children(recursive=True):
             # Skip a process that has just exited. On systems other than Linux, psutil
             # raises an error for it.
             with suppress(psutil.Error):
                 times = process.cpu_times()
-                table[process.pid] = Stat(process.ppid(), times.user + times.system)
+                table[process.pid] = ProcStat(process.ppid(), times.user + times.system)
         return table
     for entry in os.listdir("/proc"):
         if entry.isdigit():
@@ -211,15 +227,17 @@ def is_alive(pid: int) -> bool:
     """Return True if any thread of the process is still running."""
     try:
         process = psutil.Process(pid)
-        return not _has_ended(process.status() in _DEAD, process.num_threads())
+        return not _have_all_threads_exited(
+            process.status() in _EXITED_STATUSES, process.num_threads()
+        )
     except psutil.NoSuchProcess:
         return False
     # Outside Linux, the threads of another user's process cannot be counted.
     except psutil.AccessDenied:
-        return _status(pid) not in _DEAD
+        return _process_status(pid) not in _EXITED_STATUSES
 
 
-def _has_ended(is_zombie: bool, threads: int) -> bool:
+def _have_all_threads_exited(is_zombie: bool, threads: int) -> bool:
     """Return True if all threads of a process have exited.
 
     Linux reports a process as a zombie as soon as its main thread exits. Until the last
@@ -230,20 +248,24 @@ def _has_ended(is_zombie: bool, threads: int) -> bool:
 
 def is_stopped(pid: int) -> bool:
     """Return True if the process is stopped (as by SIGSTOP) or has exited."""
-    return _status(pid) in {psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP, *_DEAD}
+    return _process_status(pid) in {
+        psutil.STATUS_STOPPED,
+        psutil.STATUS_TRACING_STOP,
+        *_EXITED_STATUSES,
+    }
 
 
-_DEAD = (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
+_EXITED_STATUSES = (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
 
 
-def _status(pid: int) -> str:
+def _process_status(pid: int) -> str:
     try:
         return str(psutil.Process(pid).status())
     except psutil.Error:
         return str(psutil.STATUS_DEAD)
 
 
-def program_of(pid: int) -> str:
+def executable_name(pid: int) -> str:
     """Return the name of a process's executable, or "" if the process is gone."""
     try:
         return os.path.basename(os.readlink(f"/proc/{pid}/exe"))
@@ -251,7 +273,7 @@ def program_of(pid: int) -> str:
         return ""
 
 
-def read_mark(pid: int) -> str:
+def read_component_tag(pid: int) -> str:
     """Return the value of the environment variable CHANDLERY_COMPONENT in the given
     process, or "" if it is not set.
     """
@@ -260,12 +282,12 @@ def read_mark(pid: int) -> str:
             entries = file.read().split(b"\0")
     except OSError:
         return ""
-    start = MARK.encode() + b"="
-    found = [entry[len(start) :] for entry in entries if entry.startswith(start)]
-    return os.fsdecode(found[0]) if found else ""
+    start = COMPONENT_ENV_VAR.encode() + b"="
+    marks = [entry[len(start) :] for entry in entries if entry.startswith(start)]
+    return os.fsdecode(marks[0]) if marks else ""
 
 
-def _read_stat(pid: str) -> Stat | None:
+def _read_stat(pid: str) -> ProcStat | None:
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             line = file.read()
@@ -275,18 +297,22 @@ def _read_stat(pid: str) -> Stat | None:
     # last closing parenthesis.
     fields = line[line.rindex(b")") + 2 :].split()
     ticks = sum(int(field) for field in fields[11:15])
-    dead = _has_ended(fields[0] in (b"Z", b"X"), threads=int(fields[17]))
-    return Stat(int(fields[1]), ticks / TICKS_PER_SECOND, dead)
+    has_exited = _have_all_threads_exited(
+        fields[0] in (b"Z", b"X"), threads=int(fields[17])
+    )
+    return ProcStat(int(fields[1]), ticks / TICKS_PER_SECOND, has_exited)
 
 
-def _usage(pid: int, stat: Stat, last: Usage) -> tuple[Usage, int]:
+def _read_process_usage(
+    pid: int, stat: ProcStat, last: ResourceUsage
+) -> tuple[ResourceUsage, int]:
     """Return a live process's usage and, separately, its shared memory in bytes."""
     resident = shared = 0
     read, written = last.read_bytes, last.write_bytes
     if not IS_LINUX:
         with suppress(psutil.Error):
             resident = psutil.Process(pid).memory_info().rss
-        return Usage(stat.cpu_seconds, resident), 0
+        return ResourceUsage(stat.cpu_seconds, resident), 0
     # Ignore errors when reading /proc. They occur if the process has exited or is
     # exiting, or if the kernel has no I/O accounting.
     with suppress(OSError, KeyError):
@@ -296,4 +322,4 @@ def _usage(pid: int, stat: Stat, last: Usage) -> tuple[Usage, int]:
             counters = dict(line.split(b": ") for line in file.read().splitlines())
         read = int(counters[b"read_bytes"])
         written = min(int(counters[b"write_bytes"]), int(counters[b"wchar"]))
-    return Usage(stat.cpu_seconds, resident - shared, read, written), shared
+    return ResourceUsage(stat.cpu_seconds, resident - shared, read, written), shared

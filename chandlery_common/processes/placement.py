@@ -13,9 +13,9 @@ from pathlib import Path
 
 from chandlery.common.documents import read_json
 
-SETTING = "CHANDLERY_PLACEMENT"
-PORTS_EACH = 3
-ACCESS_HEADER = "X-Access-Key"
+PLACEMENT_ENV_VAR = "CHANDLERY_PLACEMENT"
+PORTS_PER_COMPONENT = 3
+ACCESS_KEY_HEADER = "X-Access-Key"
 """The request header that carries the password of a shop that is spread over hosts."""
 
 
@@ -33,17 +33,19 @@ class Placement:
     secret: str = field(repr=False)
     here: str = ""
 
-    def ports(self, component: str) -> range:
+    def reserved_ports(self, component: str) -> range:
         """Return the ports that are reserved for a component."""
-        first = self.first_port + PORTS_EACH * list(self.hosts).index(component)
-        return range(first, first + PORTS_EACH)
+        first = self.first_port + PORTS_PER_COMPONENT * list(self.hosts).index(
+            component
+        )
+        return range(first, first + PORTS_PER_COMPONENT)
 
-    def password(self, purpose: str) -> str:
+    def derive_password(self, purpose: str) -> str:
         """Derive a URL-safe password, which is different for each purpose."""
         return hmac.digest(self.secret.encode(), purpose.encode(), "sha256").hex()[:40]
 
 
-def placement_here() -> Placement | None:
+def load_placement() -> Placement | None:
     """Read the file that CHANDLERY_PLACEMENT names, or return None if it is unset."""
-    path = os.environ.get(SETTING)
+    path = os.environ.get(PLACEMENT_ENV_VAR)
     return Placement(**read_json(Path(path))) if path else None

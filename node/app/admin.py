@@ -9,10 +9,10 @@ from typing import Any
 
 from aiohttp import web
 
-from chandlery.common.ports import remedy, why_taken
+from chandlery.common.ports import bind_error_advice, describe_bind_error
 from chandlery.node.config import MetricsConfig
-from chandlery.node.metrics import NodeCollector, exposition
-from chandlery.node.rpc.access import Hosts, is_address, is_loopback
+from chandlery.node.metrics import NodeCollector, render_metrics
+from chandlery.node.rpc.access import HostAllowlist, is_ip_literal, is_loopback
 
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -39,13 +39,13 @@ class AdminServer:
         self._config = config
         self._status = status
         self._collector = collector
-        self._hosts = Hosts((*allowed_hosts, "localhost"))
+        self._hosts = HostAllowlist((*allowed_hosts, "localhost"))
         self._runner: web.AppRunner | None = None
         self.port = config.port
 
     async def start(self) -> None:
         """Start listening. Raises AdminAddressTaken."""
-        guards = [self._guard] if is_loopback(self._config.host) else []
+        guards = [self._check_host] if is_loopback(self._config.host) else []
         app = web.Application(middlewares=guards)
         app.router.add_get("/live", self._live)
         app.router.add_get("/ready", self._ready)
@@ -58,8 +58,9 @@ class AdminServer:
         except OSError as error:
             await self._runner.cleanup()
             raise AdminAddressTaken(
-                f"the admin port cannot listen on {host}:{port} ({why_taken(error)}): "
-                + remedy(
+                f"the admin port cannot listen on {host}:{port} "
+                f"({describe_bind_error(error)}): "
+                + bind_error_advice(
                     error, "choose another with --metrics-port, or 0 for a free one"
                 )
             ) from None
@@ -71,10 +72,12 @@ class AdminServer:
             await self._runner.cleanup()
 
     @web.middleware
-    async def _guard(self, request: web.Request, handler: Any) -> web.StreamResponse:
-        if not (is_address(request.host) or self._hosts.allow(request.host)):
-            why = "this name is not in [rpc] allowed_hosts\n"
-            return web.Response(status=403, text=why)
+    async def _check_host(
+        self, request: web.Request, handler: Any
+    ) -> web.StreamResponse:
+        if not (is_ip_literal(request.host) or self._hosts.is_allowed(request.host)):
+            reason = "this name is not in [rpc] allowed_hosts\n"
+            return web.Response(status=403, text=reason)
         response: web.StreamResponse = await handler(request)
         return response
 
@@ -91,4 +94,4 @@ class AdminServer:
 
     async def _metrics(self, request: web.Request) -> web.Response:
         headers = {"Content-Type": PROMETHEUS_TEXT}
-        return web.Response(body=exposition(self._collector), headers=headers)
+        return web.Response(body=render_metrics(self._collector), headers=headers)

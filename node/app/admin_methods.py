@@ -16,7 +16,10 @@ from chandlery.node.transport.mesh import Mesh
 
 def private_methods(chain: Chain, mesh: Mesh) -> Methods:
     """Return the methods that a node serves in addition to those of RpcService."""
-    return {**SnapshotMethods(chain).table(), **AdminMethods(chain, mesh).table()}
+    return {
+        **SnapshotMethods(chain).method_table(),
+        **AdminMethods(chain, mesh).method_table(),
+    }
 
 
 class AdminMethods:
@@ -26,7 +29,7 @@ class AdminMethods:
         self._chain = chain
         self._mesh = mesh
 
-    def table(self) -> Methods:
+    def method_table(self) -> Methods:
         """Return the handlers by method name."""
         return {"admin_nodeInfo": self.node_info, "admin_peers": self.peers}
 

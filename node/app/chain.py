@@ -12,14 +12,14 @@ from threading import Lock
 from typing import Any, TypeVar
 
 from chandlery.common.interpreter import is_optimized
-from chandlery.node.app.gas_cap import submit_capped
+from chandlery.node.app.gas_cap import submit_with_gas_cap
 from chandlery.node.app.status import Role, status_json
-from chandlery.node.app.watches import DiskSpace
+from chandlery.node.app.watches import DiskSpaceMonitor
 from chandlery.node.chain.block import Block, Header, HeaderRules
-from chandlery.node.chain.changes import Schedule, read_changes
+from chandlery.node.chain.changes import SettingsSchedule, read_changes
 from chandlery.node.chain.genesis import Genesis
-from chandlery.node.chain.hardforks import ForkAt
-from chandlery.node.chain.validators import successors
+from chandlery.node.chain.hardforks import ForkActivation
+from chandlery.node.chain.validators import continuing_validators
 from chandlery.node.compiled.loading import is_compiled
 from chandlery.node.consensus.codec import encode_evidence
 from chandlery.node.driver.driver import Driver
@@ -34,32 +34,32 @@ from chandlery.node.execution.executor import (
     StateView,
     TxError,
 )
-from chandlery.node.execution.select import cpu_s
+from chandlery.node.execution.select import native_cpu_seconds
 from chandlery.node.gossip.records import RecordKind
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.rpc.chain import Chain, Pending
-from chandlery.node.rpc.criteria import Criteria
+from chandlery.node.rpc.chain import Chain, PendingBlock
+from chandlery.node.rpc.criteria import LogCriteria
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED, RpcError, server_error
 from chandlery.node.rpc.params import BlockId
 from chandlery.node.storage.block_store import SqliteBlockStore
 from chandlery.node.storage.log_index import LogIndex
 from chandlery.node.storage.system import name_thread
-from chandlery.node.transport.handshake import wire_version_with
+from chandlery.node.transport.handshake import advertised_wire_version
 from chandlery.node.transport.mesh import PeerDetails
 from chandlery.node.txpool.pool import TxPool
 
-MAX_RECENT_BYTES = 64 << 20
-MAX_OLD_BYTES = 16 << 20
+MAX_RECENT_CACHE_BYTES = 64 << 20
+MAX_OLD_CACHE_BYTES = 16 << 20
 """Size limit of the cache of old blocks that were read from disk. That cache is
 separate from the cache of new blocks, so that scanning history does not evict the new
 blocks.
 """
 MAX_RECENT_BLOCKS = 1_024
-BLOCK_BYTES = 2_400
+BLOCK_OVERHEAD_BYTES = 2_400
 """Estimated memory use of a cached block with no transactions. Most of it is the Python
 objects of the header's fields.
 """
-ITEM_BYTES = 48
+ITEM_OVERHEAD_BYTES = 48
 """Memory overhead of each transaction or receipt, in addition to its bytes."""
 
 
@@ -71,42 +71,44 @@ class RecentBlocks:
     read again.
     """
 
-    def __init__(self, max_bytes: int = MAX_RECENT_BYTES) -> None:
+    def __init__(self, max_bytes: int = MAX_RECENT_CACHE_BYTES) -> None:
         self._max_bytes = max_bytes
         self._bytes = 0
         self._lock = Lock()
-        self._heads: dict[int, tuple[BlockAndReceipts, int]] = {}
+        self._blocks: dict[int, tuple[BlockAndReceipts, int]] = {}
 
     def get(self, number: int) -> BlockAndReceipts | None:
         """Return a cached block with its receipts, or None."""
-        found = self._heads.get(number)
-        return found[0] if found else None
+        cached = self._blocks.get(number)
+        return cached[0] if cached else None
 
     def put(self, head: BlockAndReceipts) -> None:
         """Add a block to the cache. A block that alone exceeds the size limit is still
         cached, and evicts all others.
         """
         number = head.block.header.number
-        size = _size(head)
+        size = _estimated_size(head)
         with self._lock:
-            if number in self._heads:
+            if number in self._blocks:
                 return
             # `head` may be a `FinalBlock`, which has additional fields. Leave those
             # fields out of the cache, because they can be read from the block store.
-            self._heads[number] = BlockAndReceipts(head.block, head.receipts), size
+            self._blocks[number] = BlockAndReceipts(head.block, head.receipts), size
             self._bytes += size
-            while len(self._heads) > 1 and (
-                self._bytes > self._max_bytes or len(self._heads) > MAX_RECENT_BLOCKS
+            while len(self._blocks) > 1 and (
+                self._bytes > self._max_bytes or len(self._blocks) > MAX_RECENT_BLOCKS
             ):
-                _, gone = self._heads.pop(next(iter(self._heads)))
-                self._bytes -= gone
+                _, evicted = self._blocks.pop(next(iter(self._blocks)))
+                self._bytes -= evicted
 
 
-def _size(head: BlockAndReceipts) -> int:
+def _estimated_size(head: BlockAndReceipts) -> int:
     """Estimate the memory that a block and its receipts take."""
-    raws, receipts = head.block.transactions, head.receipts
-    items = ITEM_BYTES * (len(raws) + len(receipts))
-    return BLOCK_BYTES + items + sum(map(len, raws)) + sum(map(len, receipts))
+    raw_txs, receipts = head.block.transactions, head.receipts
+    items = ITEM_OVERHEAD_BYTES * (len(raw_txs) + len(receipts))
+    return (
+        BLOCK_OVERHEAD_BYTES + items + sum(map(len, raw_txs)) + sum(map(len, receipts))
+    )
 
 
 T = TypeVar("T")
@@ -144,7 +146,7 @@ class NodeChain(Chain):
         driver: Driver,
         own: Address,
         clock: Clock,
-        disk: DiskSpace | None = None,
+        disk: DiskSpaceMonitor | None = None,
         peer_details: Callable[[], Mapping[Address, PeerDetails]] = dict,
         log_index: LogIndex | None = None,
     ) -> None:
@@ -153,18 +155,18 @@ class NodeChain(Chain):
             f"chandlery/v{version('chandlery')}/{driver.executor.name}"
         )
         self._genesis = genesis
-        self._first = BlockAndReceipts(Block(genesis.header, ()), ())
+        self._genesis_block = BlockAndReceipts(Block(genesis.header, ()), ())
         self._driver = driver
-        self._own = own
+        self._own_address = own
         self._clock = clock
         self._disk = disk
         self._peer_details = peer_details
         self.certificate_days_left: Callable[[], float | None] = lambda: None
-        self.why_silent = ""
+        self.not_signing_reason = ""
         """An explanation of why this validator is not signing, or "". A non-empty value
         overrides the consensus engine's explanation in the node's status.
         """
-        self.why_not_public = ""
+        self.public_port_error = ""
         """The reason why the configured public JSON-RPC port could not be opened, or ""
         if there is no such problem.
         """
@@ -177,11 +179,14 @@ class NodeChain(Chain):
             SCAN_THREADS, "scan", name_thread, ("scan",)
         )
         self._log_index = log_index
-        self._recent, self._old = RecentBlocks(), RecentBlocks(MAX_OLD_BYTES)
-        driver.heads.subscribe(self._recent.put)
+        self._recent_blocks, self._old_blocks = (
+            RecentBlocks(),
+            RecentBlocks(MAX_OLD_CACHE_BYTES),
+        )
+        driver.heads.subscribe(self._recent_blocks.put)
         self.heads, self.admitted = driver.heads, driver.admitted
-        self._pending_turn = asyncio.Lock()
-        self._pending: tuple[object, Pending] | None = None
+        self._pending_lock = asyncio.Lock()
+        self._pending: tuple[object, PendingBlock] | None = None
         """The cached result for the JSON-RPC block tag "pending", as (cache key,
         block). The key consists of the block's execution environment and transaction
         hashes.
@@ -209,10 +214,10 @@ class NodeChain(Chain):
         return self._driver.rules
 
     @property
-    def forks(self) -> tuple[ForkAt, ...]:
+    def forks(self) -> tuple[ForkActivation, ...]:
         """Return the hard forks that the validators have scheduled."""
         changes = read_changes(self.view(self.head.digest))
-        return Schedule(self._genesis.consensus, changes).forks
+        return SettingsSchedule(self._genesis.consensus, changes).forks
 
     @property
     def head(self) -> Header:
@@ -224,109 +229,118 @@ class NodeChain(Chain):
         """
         head = self.head
         timestamp = max(head.timestamp, self._clock.wall_s())
-        return BlockEnv.after(head, self.rules, timestamp=timestamp, coinbase=self._own)
+        return BlockEnv.after(
+            head, self.rules, timestamp=timestamp, coinbase=self._own_address
+        )
 
     @property
     def oldest(self) -> int:
         return self._store.oldest if self._store.oldest > 1 else 0
 
-    def made(self, number: int) -> BlockAndReceipts | None:
+    def block_and_receipts(self, number: int) -> BlockAndReceipts | None:
         if number > self.head.number:
             return None
-        found = self._cached(number)
-        if found is None:
-            stored, receipts = self._store.at(number), self._store.receipts(number)
+        cached = self._cached(number)
+        if cached is None:
+            stored, receipts = (
+                self._store.block_at(number),
+                self._store.receipts(number),
+            )
             if stored is None or receipts is None:
                 return None
-            found = BlockAndReceipts(Block.decode(stored.block), receipts)
-            self._old.put(found)
-        return found
+            cached = BlockAndReceipts(Block.decode(stored.block), receipts)
+            self._old_blocks.put(cached)
+        return cached
 
     def _cached(self, number: int) -> BlockAndReceipts | None:
         if number == 0:
-            return self._first
+            return self._genesis_block
         head = self._driver.head
         if number == head.header.number:
             return head
         if number < self._store.oldest:
             return None  # The caches may still hold blocks that have been pruned.
-        return self._recent.get(number) or self._old.get(number)
+        return self._recent_blocks.get(number) or self._old_blocks.get(number)
 
     async def _load(self, number: int) -> BlockAndReceipts | None:
         """Return a block from the cache, or read it from disk on a thread."""
-        return self._cached(number) or await self.blocking(lambda: self.made(number))
+        return self._cached(number) or await self.run_blocking(
+            lambda: self.block_and_receipts(number)
+        )
 
-    async def head_at(self, block_id: BlockId) -> BlockAndReceipts | None:
-        number = self.height_of(block_id)
+    async def find_block(self, block_id: BlockId) -> BlockAndReceipts | None:
+        number = self.resolve_height(block_id)
         if number is None:
-            return await super().head_at(block_id)
+            return await super().find_block(block_id)
         # Light clients need the few blocks that pruning keeps below `oldest`.
-        found = await self._load(number)
-        if found is None:
+        loaded = await self._load(number)
+        if loaded is None:
             self.check_not_pruned(number)
-        return found
+        return loaded
 
-    async def block_with(
+    async def block_containing(
         self, transaction_hash: Hash32
     ) -> tuple[BlockAndReceipts, int] | None:
-        place = self.locate(transaction_hash)
-        found = await self._load(place[0]) if place else None
-        return None if place is None or found is None else (found, place[1])
+        location = self.locate_transaction(transaction_hash)
+        loaded = await self._load(location[0]) if location else None
+        return None if location is None or loaded is None else (loaded, location[1])
 
-    def _is_past(self, block_id: BlockId) -> bool:
-        return self.height_of(block_id) not in (None, self.head.number)
+    def _is_historical(self, block_id: BlockId) -> bool:
+        return self.resolve_height(block_id) not in (None, self.head.number)
 
     async def state_at(self, block_id: BlockId) -> tuple[Header, StateView]:
-        if self._is_past(block_id):
-            return await self.blocking(lambda: self.require_state(block_id))
+        if self._is_historical(block_id):
+            return await self.run_blocking(lambda: self.require_state(block_id))
         return await super().state_at(block_id)
 
     async def read_state(self, block_id: BlockId, work: Callable[[StateView], T]) -> T:
-        if self._is_past(block_id):
-            return await self.blocking(lambda: work(self.require_state(block_id)[1]))
+        if self._is_historical(block_id):
+            return await self.run_blocking(
+                lambda: work(self.require_state(block_id)[1])
+            )
         return await super().read_state(block_id, work)
 
     def require_state(self, block_id: BlockId) -> tuple[Header, StateView]:
         """Return a block's header and state, without loading its body."""
-        number = self.height_of(block_id)
+        number = self.resolve_height(block_id)
         header = None if number is None else self.stored_header(number)
         if header is None:
             return super().require_state(block_id)
         return header, self.state_after(header)
 
     def stored_header(self, number: int) -> Header | None:
-        found = self._cached(number)
-        return found.header if found else self._store.header_at(number)
+        cached = self._cached(number)
+        return cached.header if cached else self._store.header_at(number)
 
     def heights_with_logs(
-        self, criteria: Criteria, first: int, last: int
+        self, criteria: LogCriteria, first: int, last: int
     ) -> Iterator[int]:
         """Yield the heights in a range that may have a matching log, in order."""
         if self._log_index is None:
             return iter(range(first, last + 1))
         return self._log_index.heights(criteria.addresses, criteria.topics, first, last)
 
-    def number_of(self, digest: Hash32) -> int | None:
+    def block_number_by_hash(self, digest: Hash32) -> int | None:
         return 0 if digest == self._genesis.digest else self._store.height_of(digest)
 
-    def locate(self, transaction_hash: Hash32) -> tuple[int, int] | None:
-        return self._store.location(transaction_hash)
+    def locate_transaction(self, transaction_hash: Hash32) -> tuple[int, int] | None:
+        return self._store.transaction_location(transaction_hash)
 
     def certificate(self, number: int) -> bytes | None:
-        stored = self._store.at(number)
+        stored = self._store.block_at(number)
         return None if stored is None else stored.certificate
 
     def preimage(self, digest: Hash32) -> bytes | None:
         store = self._store
         return store.preimage(digest) if isinstance(store, SqliteBlockStore) else None
 
-    def blocking(self, work: Callable[[], T]) -> Awaitable[T]:
+    def run_blocking(self, work: Callable[[], T]) -> Awaitable[T]:
         return asyncio.get_running_loop().run_in_executor(self._readers, _read, work)
 
     def read_history(self, work: Callable[[], T]) -> Awaitable[T]:
-        return self.blocking(work)
+        return self.run_blocking(work)
 
-    def scan(self, work: Callable[[], T]) -> Awaitable[T]:
+    def run_scan(self, work: Callable[[], T]) -> Awaitable[T]:
         deadline = time.monotonic() + MAX_SCAN_WAIT_S
 
         def run() -> T:
@@ -337,22 +351,22 @@ class NodeChain(Chain):
         return asyncio.get_running_loop().run_in_executor(self._scanners, run)
 
     async def submit(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
-        return await submit_capped(self, self._driver, raws)
+        return await submit_with_gas_cap(self, self._driver, raws)
 
-    async def pending(self) -> Pending:
-        async with self._pending_turn:
+    async def pending(self) -> PendingBlock:
+        async with self._pending_lock:
             head, env = self.head, self.next_env()
-            chosen = self.pool.select(
+            selection = self.pool.select(
                 env.gas_limit, MAX_PENDING_BYTES, env.base_fee_per_gas
             )
-            key = env, tuple(chosen.hashes)
+            key = env, tuple(selection.hashes)
             if self._pending is None or self._pending[0] != key:
                 view = self.view(head.digest)
                 limits = BuildLimits(env.gas_limit, MAX_PENDING_BYTES, CALL_TIME_MS)
-                made = await self.blocking(
-                    lambda: view.build(head, env, chosen.raws, limits)
+                built = await self.run_blocking(
+                    lambda: view.build(head, env, selection.raws, limits)
                 )
-                self._pending = key, Pending.of(*made)
+                self._pending = key, PendingBlock.from_built(*built)
             return self._pending[1]
 
     def status(self) -> dict[str, Any]:
@@ -360,7 +374,7 @@ class NodeChain(Chain):
         status = status_json(
             self._driver.status(),
             self._genesis,
-            self._own,
+            self._own_address,
             clock.monotonic_ms(),
             clock.wall_s(),
             self._peer_details(),
@@ -370,19 +384,27 @@ class NodeChain(Chain):
             # advertises. The node advertises a lower version if its EVM executor lacks
             # the newest hard forks.
             if row["self"]:
-                row["wire_version"] = wire_version_with(self.executor.newest_fork)
+                row["wire_version"] = advertised_wire_version(self.executor.newest_fork)
         disk = self._disk.status() if self._disk else None
-        if self.why_silent:
-            status["consensus"] |= {"signing": self.why_silent, "can_sign": False}
-        found = self._driver.book.get(self._own, RecordKind.PEERS)
-        told = {
-            "endpoint": found.location if found else "",
+        if self.not_signing_reason:
+            status["consensus"] |= {
+                "signing": self.not_signing_reason,
+                "can_sign": False,
+            }
+        own_record = self._driver.address_book.get(self._own_address, RecordKind.PEERS)
+        node_fields = {
+            "endpoint": own_record.location if own_record else "",
             "certificate_days_left": self.certificate_days_left(),
-            "why_not_public": self.why_not_public,
+            "why_not_public": self.public_port_error,
             "compiled": is_compiled(),
             "python_optimized": self._is_python_optimized,
         }
-        return {**status, **told, "executor_cpu_s": cpu_s(), "disk": disk}
+        return {
+            **status,
+            **node_fields,
+            "executor_cpu_s": native_cpu_seconds(),
+            "disk": disk,
+        }
 
     def evidence(self) -> list[dict[str, Any]]:
         return [
@@ -398,7 +420,7 @@ class NodeChain(Chain):
 
     def public_nodes(self) -> list[dict[str, Any]]:
         validators = self._driver.head.validators
-        known = self._driver.book.all(self._clock.wall_s() * 1000)
+        records = self._driver.address_book.all(self._clock.wall_s() * 1000)
         return [
             {
                 "address": f"0x{record.address.hex()}",
@@ -409,7 +431,7 @@ class NodeChain(Chain):
                 if record.address in validators
                 else Role.FOLLOWER,
             }
-            for record in known
+            for record in records
             if record.kind is RecordKind.PUBLIC and record.location
         ][:MAX_PUBLIC_NODES]
 
@@ -424,13 +446,15 @@ class NodeChain(Chain):
             header = self._store.header_up_to(number)
         if header is None:
             return ()
-        if found := successors(self._genesis.continued, header.number, header.digest):
-            return found.addresses
+        if successor_set := continuing_validators(
+            self._genesis.continued, header.number, header.digest
+        ):
+            return successor_set.addresses
         if header.extra_data == self._genesis.validators.digest:
             return self._genesis.validators.addresses
-        known = self._store.validators_of(Hash32(header.extra_data))
-        if known is not None:
-            return known.addresses
+        stored_set = self._store.validators_by_hash(Hash32(header.extra_data))
+        if stored_set is not None:
+            return stored_set.addresses
         return super().validators(number)
 
 

@@ -17,12 +17,12 @@ from chandlery.node.chain.validators import (
     SigningDomain,
     ValidatorSet,
     Verifier,
+    continuing_validators,
     signers_between,
-    successors,
     validate_certificate,
 )
 from chandlery.node.driver.heads import FinalBlock
-from chandlery.node.execution.chunks import ANCESTORS
+from chandlery.node.execution.chunks import ANCESTOR_HASH_COUNT
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.storage.snapshot_file import (
     BlockRecord,
@@ -41,7 +41,7 @@ class ChainVerifier:
         self._domain = SigningDomain(genesis.chain_id, genesis.digest)
         self._signers = genesis.validators
         self.head: Header = genesis.header
-        self.digests: deque[Hash32] = deque([genesis.digest], ANCESTORS)
+        self.digests: deque[Hash32] = deque([genesis.digest], ANCESTOR_HASH_COUNT)
         """The hashes of the last verified block and its consecutive ancestors, newest
         first. The list restarts whenever the snapshot skips a height.
         """
@@ -59,16 +59,16 @@ class ChainVerifier:
 
     def verify(self, record: BlockRecord) -> FinalBlock:
         """Check the next block. Raises SnapshotInvalid."""
-        what = f"the block after block {self.head.number}"
+        label = f"the block after block {self.head.number}"
         try:
             block = Block.decode(record.block)
-            what = f"block {block.header.number}"
-            self._check_link(block.header)
+            label = f"block {block.header.number}"
+            self._check_parent_link(block.header)
             self._check_certificate(block.header, record.certificate)
             validate_body(block, encoded=record.block, receipts=record.receipts)
             signers = self._next_signers(block.header, record.validators)
         except ValueError as error:
-            raise SnapshotInvalid(f"{what} is invalid: {error}") from error
+            raise SnapshotInvalid(f"{label} is invalid: {error}") from error
         if block.header.number > self.head.number + 1:
             self.gaps.append((self.branch(), block.header.number))
             self.digests.clear()
@@ -79,7 +79,7 @@ class ChainVerifier:
             block, receipts, signers, (), record.block, record.certificate
         )
 
-    def _check_link(self, header: Header) -> None:
+    def _check_parent_link(self, header: Header) -> None:
         before = self.head
         if header.number <= before.number or (not before.number and header.number > 1):
             raise ValueError("it is out of order")
@@ -96,8 +96,10 @@ class ChainVerifier:
         validate_certificate(certificate, signers, self._domain, self._verifier)
 
     def _next_signers(self, header: Header, joined: bytes) -> ValidatorSet:
-        if found := successors(self.genesis.continued, header.number, header.digest):
-            return found
+        if successor_set := continuing_validators(
+            self.genesis.continued, header.number, header.digest
+        ):
+            return successor_set
         if header.extra_data == self._signers.digest:
             return self._signers
         starts = range(0, len(joined), 20)

@@ -1,7 +1,7 @@
 """Diagnoses a node and its network from `qbft_status`, for `doctor` and the log.
 
     for sentence in diagnose(status): ...   # faults
-    for sentence in remarks(status): ...    # information that is not a fault
+    for sentence in notices(status): ...    # information that is not a fault
 
 Each sentence states the problem, its duration or size, and the remedy. Statuses from
 earlier releases lack some fields; a missing field counts as healthy.
@@ -13,34 +13,34 @@ from math import inf
 from statistics import median_low
 from typing import NamedTuple
 
-from chandlery.node.app.reachability import hindrance
+from chandlery.node.app.reachability import unreachable_reason
 from chandlery.node.app.status_types import (
     Settings,
     Status,
     ValidatorStatus,
 )
-from chandlery.node.chain.changes import Change
+from chandlery.node.chain.changes import SettingsChange
 
 # Each of the following constants identifies a diagnosed problem, or is the prefix of an
 # identifier. `watches.py` uses the identifiers to detect that a problem has ended.
-MISSING = "missing: "
-CLOCK = "the clock of "
-LEFT_BEHIND = "left behind at block "
+MISSING_VALIDATOR_PREFIX = "missing: "
+CLOCK_SUBJECT_PREFIX = "the clock of "
+UPGRADE_NEEDED_PREFIX = "left behind at block "
 NO_LINKS = "links are missing"
 NO_PEERS = "connected to nobody"
 NOT_DIALLABLE = "nobody can dial this node"
 CATCHING_UP = "catching up"
 NEEDS_SNAPSHOT = "the peers have pruned the next block"
 NOT_SIGNING = "this node does not sign"
-DISK_FILLING = "the disk will be full soon"
-CERTIFICATE = "the public certificate"
+DISK_NEARLY_FULL = "the disk will be full soon"
+CERTIFICATE_SUBJECT = "the public certificate"
 
-CLOCK_OFF_S = 5.0
+CLOCK_SKEW_FAULT_S = 5.0
 """A validator's clock is reported as faulty if it differs from the median of all
 validators' clocks by more than this number of seconds. Blocks are refused only when the
 difference exceeds `max_clock_drift_s`.
 """
-CLOCK_REMARKED_S = 2.0
+CLOCK_SKEW_NOTICE_S = 2.0
 """The operator gets a notice if a validator's clock differs from the median of all
 validators' clocks by more than this number of seconds. A difference of this size is
 harmless, but clock drift tends to grow.
@@ -51,39 +51,43 @@ def clock_offset_s(status: Status) -> float:
     """Return how many seconds this machine's clock is ahead of the median of the
     validators' clocks.
     """
-    return -median_low([0.0, *_ahead_s(status).values()])
+    return -median_low([0.0, *_clock_offsets_s(status).values()])
 
 
-def clocks_off(
-    status: Status, least_s: float = CLOCK_OFF_S, most_s: float = inf
+def clock_skew_findings(
+    status: Status, least_s: float = CLOCK_SKEW_FAULT_S, most_s: float = inf
 ) -> Iterator[tuple[str, str]]:
     """Yield a (problem identifier, message) pair for each inaccurate validator clock.
 
-    A clock is reported if its error in seconds is above `least_s` and at most `most_s`.
+    A clock is reported if its error in seconds is above `least_s` and at most
+    `most_s`.
     """
-    others, right_s = _ahead_s(status), -clock_offset_s(status)
+    others, right_s = _clock_offsets_s(status), -clock_offset_s(status)
     # Only two clocks are known: this node's and one peer's. There is no majority to
     # show which clock is wrong.
     if len(others) == 1:
         remedy = "this machine's: set both by NTP"
-        off = [(CLOCK + a, s, remedy) for a, s in others.items()]
+        offsets = [(CLOCK_SUBJECT_PREFIX + a, s, remedy) for a, s in others.items()]
     else:
         remedy = "most validators': set it by NTP"
-        off = [(f"{CLOCK}this machine", -right_s, remedy)]
-        off += [(CLOCK + a, s - right_s, f"{remedy} there") for a, s in others.items()]
+        offsets = [(f"{CLOCK_SUBJECT_PREFIX}this machine", -right_s, remedy)]
+        offsets += [
+            (CLOCK_SUBJECT_PREFIX + a, s - right_s, f"{remedy} there")
+            for a, s in others.items()
+        ]
     size = f"{least_s:.0f} to {most_s:.0f}" if most_s < inf else f"over {least_s:.0f}"
     limit_s = status.get("max_clock_drift_s", 15)
-    for clock, off_s, remedy in off:
+    for clock, off_s, remedy in offsets:
         if least_s < abs(off_s) <= most_s:
             side = "ahead of" if off_s > 0 else "behind"
             yield (
                 f"{clock} differs by {size} s",
-                f"{clock} is {duration(abs(off_s))} {side} {remedy}; blocks dated more "
-                f"than {limit_s} s ahead are refused",
+                f"{clock} is {format_duration(abs(off_s))} {side} {remedy}; blocks "
+                f"dated more than {limit_s} s ahead are refused",
             )
 
 
-FAR_MS = 20
+HIGH_RTT_MS = 20
 """Threshold for the round-trip time between validators. Above it, network delay
 dominates transaction latency, and the operator is told about the delay.
 """
@@ -91,20 +95,20 @@ dominates transaction latency, and the operator is told about the delay.
 
 def round_trips_ms(status: Status) -> dict[tuple[str, str], float]:
     """Return the known round-trip times between pairs of validators."""
-    found = dict[tuple[str, str], float]()
-    own = status.get("node", "")
+    rtts = dict[tuple[str, str], float]()
+    own_address = status.get("node", "")
     for row in status["validators"]:
-        told = dict(row.get("round_trips_ms") or {})
+        reported_rtts = dict(row.get("round_trips_ms") or {})
         if not row.get("self") and (own_ms := row.get("round_trip_ms")) is not None:
-            told[own] = own_ms
-        for other, ms in told.items():
+            reported_rtts[own_address] = own_ms
+        for other, ms in reported_rtts.items():
             if other != row["address"]:
                 pair = min(other, row["address"]), max(other, row["address"])
-                found[pair] = min(ms, found.get(pair, ms))
-    return found
+                rtts[pair] = min(ms, rtts.get(pair, ms))
+    return rtts
 
 
-def least_wait_ms(status: Status) -> float | None:
+def min_network_latency_ms(status: Status) -> float | None:
     """Return the minimum latency that network delays impose on a transaction sent to
     this node, averaged over the proposers. Return None if a round-trip time is unknown.
 
@@ -112,57 +116,68 @@ def least_wait_ms(status: Status) -> float | None:
     PREPARE and COMMIT phases follow, and each ends as soon as the necessary messages
     can have arrived.
     """
-    trips, quorum = round_trips_ms(status), int(status["quorum"])
-    own = status.get("node", "")
+    rtts, quorum = round_trips_ms(status), int(status["quorum"])
+    own_address = status.get("node", "")
     members = [row["address"] for row in status["validators"] if row["connected"]]
     if len(members) < quorum:
         return None
 
-    def way_ms(one: str, other: str) -> float:
-        return 0.0 if one == other else trips[min(one, other), max(one, other)] / 2
+    def one_way_delay_ms(source: str, other: str) -> float:
+        return (
+            0.0 if source == other else rtts[min(source, other), max(source, other)] / 2
+        )
 
-    def heard_ms(sent_ms: dict[str, float], by: str) -> float:
-        """Return the time at which the validator `by` has received messages from a
-        quorum. `sent_ms` gives the time at which each validator sent its message.
+    def quorum_arrival_ms(sent_ms: dict[str, float], receiver: str) -> float:
+        """Return the time at which the validator `receiver` has received messages from
+        a quorum. `sent_ms` gives the time at which each validator sent its message.
         """
-        return sorted(ms + way_ms(who, by) for who, ms in sent_ms.items())[quorum - 1]
+        return sorted(
+            ms + one_way_delay_ms(who, receiver) for who, ms in sent_ms.items()
+        )[quorum - 1]
 
     waits_ms = []
     try:
         for proposer in members:
-            began_ms = way_ms(own, proposer)
-            prepared_ms = {who: began_ms + way_ms(proposer, who) for who in members}
-            committed_ms = {who: heard_ms(prepared_ms, who) for who in members}
-            waits_ms.append(heard_ms(committed_ms, own))
+            began_ms = one_way_delay_ms(own_address, proposer)
+            prepared_ms = {
+                who: began_ms + one_way_delay_ms(proposer, who) for who in members
+            }
+            committed_ms = {who: quorum_arrival_ms(prepared_ms, who) for who in members}
+            waits_ms.append(quorum_arrival_ms(committed_ms, own_address))
     except KeyError:
         return None
     return sum(waits_ms) / len(waits_ms)
 
 
-def distance(status: Status) -> str:
+def describe_latency(status: Status) -> str:
     """Describe the largest round-trip time between validators and its effect on
     latency.
     """
-    trips = round_trips_ms(status)
-    if not trips or max(trips.values()) < FAR_MS:
+    rtts = round_trips_ms(status)
+    if not rtts or max(rtts.values()) < HIGH_RTT_MS:
         return ""
-    (one, other), farthest_ms = min(trips.items(), key=lambda item: (-item[1], item[0]))
-    told = (
-        f"{one} and {other} are farthest apart, with a round-trip time of "
+    (first, other), farthest_ms = min(
+        rtts.items(), key=lambda item: (-item[1], item[0])
+    )
+    message = (
+        f"{first} and {other} are farthest apart, with a round-trip time of "
         f"{farthest_ms:.0f} ms"
     )
-    least_ms = least_wait_ms(status)
-    if least_ms is None:
-        return told
-    return f"{told}; network delay alone adds {least_ms:.0f} ms to an order sent here"
+    min_latency_ms = min_network_latency_ms(status)
+    if min_latency_ms is None:
+        return message
+    return (
+        f"{message}; network delay alone adds {min_latency_ms:.0f} ms to an order sent "
+        "here"
+    )
 
 
-def shown(count: int) -> str:
+def format_bytes(count: int) -> str:
     """Format a number of bytes in MB or GB."""
     return f"{count / 1e9:.1f} GB" if count >= 1e9 else f"{count / 1e6:.0f} MB"
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration in seconds, minutes, hours or days."""
     if seconds < 120:
         return f"{seconds:.0f} s"
@@ -173,14 +188,14 @@ def duration(seconds: float) -> str:
     return f"{seconds / 86_400:.0f} days"
 
 
-def _ahead_s(status: Status) -> dict[str, float]:
+def _clock_offsets_s(status: Status) -> dict[str, float]:
     """Return how far each other validator's clock is ahead of this one, if known."""
     others = [row for row in status["validators"] if not row.get("self")]
-    told = {row["address"]: row.get("clock_ahead_s") for row in others}
-    return {address: s for address, s in told.items() if s is not None}
+    clock_offsets = {row["address"]: row.get("clock_ahead_s") for row in others}
+    return {address: s for address, s in clock_offsets.items() if s is not None}
 
 
-def left_behind(status: Status, change: Change) -> list[str]:
+def outdated_validators(status: Status, change: SettingsChange) -> list[str]:
     """Return the validators that might not support a scheduled change to the chain's
     settings. Either their software is too old, or their version is unknown because they
     are not connected to this node.
@@ -188,11 +203,11 @@ def left_behind(status: Status, change: Change) -> list[str]:
     return [
         row["address"]
         for row in status["validators"]
-        if not change.is_followed_by(row.get("wire_version"))
+        if not change.is_supported_by(row.get("wire_version"))
     ]
 
 
-def loss(status: Status, behind: list[str]) -> str:
+def describe_quorum_loss(status: Status, behind: list[str]) -> str:
     """Describe whether a quorum would remain if the validators listed in `behind`
     stopped.
     """
@@ -202,37 +217,42 @@ def loss(status: Status, behind: list[str]) -> str:
     return "the others would continue without them"
 
 
-def left_behind_at(status: Status) -> Iterator[tuple[str, str]]:
+def outdated_validator_findings(status: Status) -> Iterator[tuple[str, str]]:
     """Yield a (problem identifier, message) pair if some validators might not support
     the next scheduled change to the chain's settings.
     """
-    told = status.get("next_settings")
-    if not told or not (behind := left_behind(status, Change.of_json(told))):
+    next_settings = status.get("next_settings")
+    if not next_settings or not (
+        behind := outdated_validators(status, SettingsChange.from_json(next_settings))
+    ):
         return
-    height = told["height"]
+    height = next_settings["height"]
     yield (
-        f"{LEFT_BEHIND}{height}",
+        f"{UPGRADE_NEEDED_PREFIX}{height}",
         f"the settings change at block {height}, where {', '.join(behind)} would stop "
-        f"(earlier release, or not connected); {loss(status, behind)}. Upgrade them "
-        "first, or withdraw the change with `chandlery changes withdraw`",
+        f"(earlier release, or not connected); {describe_quorum_loss(status, behind)}. "
+        "Upgrade them first, or withdraw the change with `chandlery changes withdraw`",
     )
 
 
-def announcements(status: Status) -> Iterator[tuple[str, str]]:
+def scheduled_change_notices(status: Status) -> Iterator[tuple[str, str]]:
     """Yield an (identifier, message) pair that describes the next scheduled change to
     the chain's settings, if there is one.
     """
-    told = status.get("next_settings")
-    if told:
-        height, ahead = told["height"], told["height"] - status["head"]["height"]
+    next_settings = status.get("next_settings")
+    if next_settings:
+        height, ahead = (
+            next_settings["height"],
+            next_settings["height"] - status["head"]["height"],
+        )
         yield (
             f"settings of block {height}",
             f"from block {height} on, {ahead} blocks from now: "
-            f"{difference(status['settings'], told)}",
+            f"{describe_settings_change(status['settings'], next_settings)}",
         )
 
 
-def difference(
+def describe_settings_change(
     now: Settings, later: Settings, nothing: str = "the settings stay as they are"
 ) -> str:
     """Describe the differences between the current and the future chain settings.
@@ -247,21 +267,21 @@ def difference(
     return ", ".join(changed) or nothing
 
 
-def countdown(status: Status) -> str:
+def describe_countdown(status: Status) -> str:
     """Describe when the chain starts, or return "" once the genesis time has passed."""
     left_s = status.get("starts_in_s")
     if not left_s:
         return ""
-    at = time.strftime(
+    timestamp = time.strftime(
         "%Y-%m-%d %H:%M:%S UTC", time.gmtime(status["head"]["timestamp"])
     )
     return (
-        f"the chain starts in {duration(left_s)}, at {at}; no block is produced "
-        "before then"
+        f"the chain starts in {format_duration(left_s)}, at {timestamp}; no block is "
+        "produced before then"
     )
 
 
-class StartWatch:
+class CountdownMonitor:
     """Produces log messages that count down to the chain's start (the genesis time).
 
     A message is produced on the first call, whenever the remaining time has halved, and
@@ -269,40 +289,42 @@ class StartWatch:
     """
 
     def __init__(self) -> None:
-        self._told_s = 0.0
+        self._last_logged_s = 0.0
 
-    def sentence(self, status: Status) -> str | None:
+    def next_message(self, status: Status) -> str | None:
         """Return the message to log now, if any."""
         left_s = status.get("starts_in_s") or 0.0
         if not left_s:
-            was_told, self._told_s = self._told_s, 0.0
-            return "the genesis time has come: the chain starts" if was_told else None
-        if self._told_s and left_s > self._told_s / 2:
+            was_reported, self._last_logged_s = self._last_logged_s, 0.0
+            return (
+                "the genesis time has come: the chain starts" if was_reported else None
+            )
+        if self._last_logged_s and left_s > self._last_logged_s / 2:
             return None
-        self._told_s = left_s
-        return countdown(status)
+        self._last_logged_s = left_s
+        return describe_countdown(status)
 
 
-FEW_DAYS = 7.0
+DISK_WARNING_DAYS = 7.0
 """A warning is given if the node's disk is expected to be full within this number of
 days.
 """
-CERTIFICATE_DAYS = 14.0
+CERTIFICATE_WARNING_DAYS = 14.0
 """A warning is given when the public port's TLS certificate expires within this number
 of days. Automatic renewal normally happens a month before expiry, so it has probably
 failed by then.
 """
-FOREIGN_SIGNATURE_S = 600.0
+FOREIGN_SIGNATURE_WARNING_S = 600.0
 """Seconds for which the node warns that its key is in use elsewhere. The warning starts
 when the node receives a message signed with its own key by someone else.
 """
-NOT_ADMITTED = "no validator, candidate or observer"
+NOT_ADMITTED_TEXT = "no validator, candidate or observer"
 """Part of the error message with which a node refuses an uninvited peer."""
-START = "genesis time"
+NOT_STARTED_SUBJECT = "genesis time"
 """Identifier of the notice that the chain has not started yet."""
-STALL = "no block"
+STALL_SUBJECT = "no block"
 """Identifier of the warning that the chain has stopped producing blocks."""
-LOOK = "`chandlery network status DIR` shows which nodes run"
+NETWORK_STATUS_HINT = "`chandlery network status DIR` shows which nodes run"
 
 
 class Finding(NamedTuple):
@@ -327,47 +349,57 @@ def findings(status: Status) -> list[Finding]:
     """Return all problems that the node's status reveals: first those of the whole
     network, then those of this node alone.
     """
-    return [*network_findings(status), *own_findings(status)]
+    return [*network_findings(status), *node_findings(status)]
 
 
 def network_findings(status: Status) -> list[Finding]:
     """Return the faults that concern the whole network."""
-    found = [*_doubles(status)]
+    found = [*_duplicate_key_findings(status)]
     # A node that is stuck in the past cannot judge today's chain and validators.
     if not status.get("needs_snapshot"):
-        found += [*_stall(status), *_validators(status)]
-    others = (*clocks_off(status), *left_behind_at(status))
+        found += [*_stall_findings(status), *_missing_validator_findings(status)]
+    others = (*clock_skew_findings(status), *outdated_validator_findings(status))
     return found + [Finding(*told) for told in others]
 
 
-def own_findings(status: Status) -> list[Finding]:
+def node_findings(status: Status) -> list[Finding]:
     """Return the faults that concern only this node."""
     if status.get("needs_snapshot"):
-        return [_behind_pruned_peers(status), *_own_machine(status), *_evidence(status)]
+        return [
+            _needs_snapshot_finding(status),
+            *_machine_findings(status),
+            *_evidence_findings(status),
+        ]
     return [
-        *_own_links(status),
-        *_own_signing(status),
-        *_own_machine(status),
-        *_evidence(status),
+        *_connection_findings(status),
+        *_signing_findings(status),
+        *_machine_findings(status),
+        *_evidence_findings(status),
     ]
 
 
-def remarks(status: Status) -> list[str]:
+def notices(status: Status) -> list[str]:
     """Return informational messages about the node's status that do not indicate a
     problem.
     """
-    return [remark.sentence for remark in remarks_by_subject(status)]
+    return [remark.sentence for remark in notices_by_subject(status)]
 
 
-def remarks_by_subject(status: Status) -> list[Finding]:
+def notices_by_subject(status: Status) -> list[Finding]:
     """Return the informational messages about the node's status. Each has a stable
     identifier, so that it can be logged only once.
     """
-    found = [*_start(status), *_own_role(status), *_versions(status)]
-    found += [*_early_time(status), *_continued(status)]
-    found += [Finding("distance", told) for told in [distance(status)] if told]
-    drifting = clocks_off(status, CLOCK_REMARKED_S, CLOCK_OFF_S)
-    return found + [Finding(*told) for told in (*drifting, *announcements(status))]
+    found = [
+        *_not_started_findings(status),
+        *_role_findings(status),
+        *_version_notices(status),
+    ]
+    found += [*_future_timestamp_findings(status), *_continuation_notices(status)]
+    found += [Finding("distance", told) for told in [describe_latency(status)] if told]
+    drifting = clock_skew_findings(status, CLOCK_SKEW_NOTICE_S, CLOCK_SKEW_FAULT_S)
+    return found + [
+        Finding(*told) for told in (*drifting, *scheduled_change_notices(status))
+    ]
 
 
 def slow_python(statuses: Mapping[str, Status]) -> list[str]:
@@ -387,57 +419,64 @@ def slow_python(statuses: Mapping[str, Status]) -> list[str]:
 # Findings about the network
 
 
-def _stall(status: Status) -> Iterator[Finding]:
+def _stall_findings(status: Status) -> Iterator[Finding]:
     head = status["head"]
-    if not head["overdue"] or _is_cut_off(status):
+    if not head["overdue"] or _is_isolated(status):
         return
     since = time.strftime("%H:%M:%S UTC", time.gmtime(time.time() - head["age_s"]))
     yield Finding(
-        STALL,
-        f"no block for {duration(head['age_s'])} (since {since}), expected every "
-        f"{head['expected_s']:g} s at most: {_reason(status)}",
+        STALL_SUBJECT,
+        f"no block for {format_duration(head['age_s'])} (since {since}), expected "
+        f"every {head['expected_s']:g} s at most: {_stall_reason(status)}",
     )
 
 
-def _reason(status: Status) -> str:
+def _stall_reason(status: Status) -> str:
     """Return why no blocks are produced, as far as this node knows."""
-    gone = _gone(status)
-    if len(status["validators"]) - len(gone) < status["quorum"]:
+    absent = _absent_validators(status)
+    if len(status["validators"]) - len(absent) < status["quorum"]:
         return "there is no quorum"
     if status.get("disk_full"):
         return "the disk of this node is full"
-    if any(clocks_off(status)):
+    if any(clock_skew_findings(status)):
         return "blocks are refused because clocks differ"
     if not _is_validator(status):
         return "this node only follows; ask a validator: `chandlery doctor URL`"
     return f"round {status['consensus']['round']}, a quorum of validators is responding"
 
 
-def _validators(status: Status) -> Iterator[Finding]:
+def _missing_validator_findings(status: Status) -> Iterator[Finding]:
     """Report the validators that are missing, and the consequence for the quorum."""
-    gone, rows = _gone(status), status["validators"]
-    present, quorum = len(rows) - len(gone), status["quorum"]
-    if not gone or _is_cut_off(status) or _has_a_double(status) or countdown(status):
+    absent, rows = _absent_validators(status), status["validators"]
+    present, quorum = len(rows) - len(absent), status["quorum"]
+    if (
+        not absent
+        or _is_isolated(status)
+        or _has_duplicate_key(status)
+        or describe_countdown(status)
+    ):
         return
-    missing = ", ".join(_shown_absence(row, status) for row in gone)
-    subject = MISSING + ", ".join(row["address"] for row in gone)
+    missing = ", ".join(_describe_absence(row, status) for row in absent)
+    subject = MISSING_VALIDATOR_PREFIX + ", ".join(row["address"] for row in absent)
     if present < quorum:
         sentence = (
             f"no quorum: {present} of {len(rows)} validators are present, {quorum} "
-            f"are needed; missing: {missing}; {_where(status)}; start the missing "
-            f"ones: {LOOK}. If their keys are permanently lost, the others can resume "
-            "with `chandlery genesis continue`"
+            f"are needed; missing: {missing}; {_describe_position(status)}; start the "
+            "missing "
+            f"ones: {NETWORK_STATUS_HINT}. If their keys are permanently lost, the "
+            "others can resume with `chandlery genesis continue`"
         )
     else:
-        remedy = "start it, or read its log" if len(gone) == 1 else "start them"
+        remedy = "start it, or read its log" if len(absent) == 1 else "start them"
         sentence = (
-            f"{len(gone)} of {len(rows)} validators missing: {missing}; "
-            f"{_margin(status, present - quorum)}; {_where(status)}; {remedy}: {LOOK}"
+            f"{len(absent)} of {len(rows)} validators missing: {missing}; "
+            f"{_describe_quorum_margin(status, present - quorum)}; "
+            f"{_describe_position(status)}; {remedy}: {NETWORK_STATUS_HINT}"
         )
     yield Finding(subject, sentence)
 
 
-def _margin(status: Status, margin: int) -> str:
+def _describe_quorum_margin(status: Status, margin: int) -> str:
     """Describe whether the chain is still producing blocks while some validators are
     down. `margin` is the number of further validators that may fail before the quorum
     is lost.
@@ -447,15 +486,15 @@ def _margin(status: Status, margin: int) -> str:
             "the remaining validators form a quorum but produce no blocks; run "
             "`chandlery doctor` on each to find the broken links"
         )
-    more = (
+    margin_text = (
         f"the chain tolerates the loss of {margin} more"
         if margin
         else "one more loss stops the chain"
     )
-    return f"blocks are still produced, {more}"
+    return f"blocks are still produced, {margin_text}"
 
 
-def is_taking_part(address: str, status: Status) -> bool:
+def is_participating(address: str, status: Status) -> bool:
     """Return whether a previously missing validator no longer counts as missing.
 
     That is the case if the validator signs blocks again, or if it has been removed from
@@ -464,7 +503,7 @@ def is_taking_part(address: str, status: Status) -> bool:
     row = next((r for r in status["validators"] if r["address"] == address), None)
     if row is None:
         return True
-    if _is_gone(row, status, _is_validator(status)):
+    if _is_absent(row, status, _is_validator(status)):
         return False
     # Require a recent signature, because being connected does not show that a validator
     # is voting.
@@ -472,13 +511,15 @@ def is_taking_part(address: str, status: Status) -> bool:
     return bool(row.get("self") or (signed or 0) >= status["head"]["height"] - 1)
 
 
-def _gone(status: Status) -> list[ValidatorStatus]:
+def _absent_validators(status: Status) -> list[ValidatorStatus]:
     """Return the status rows of the validators that do not take part in consensus."""
     is_validator = _is_validator(status)
-    return [row for row in status["validators"] if _is_gone(row, status, is_validator)]
+    return [
+        row for row in status["validators"] if _is_absent(row, status, is_validator)
+    ]
 
 
-def _is_gone(row: ValidatorStatus, status: Status, is_validator: bool) -> bool:
+def _is_absent(row: ValidatorStatus, status: Status, is_validator: bool) -> bool:
     """Return whether the validator described by `row` is absent from consensus.
 
     `is_validator` says whether `status` comes from a validator. A validator can detect
@@ -489,45 +530,45 @@ def _is_gone(row: ValidatorStatus, status: Status, is_validator: bool) -> bool:
         return not row.get("has_log", True)
     if not row.get("signs", True):
         return True
-    is_heard = row["connected"] or is_validator
+    is_observable = row["connected"] or is_validator
     is_silent = status["consensus"]["round"] > 0 and not row["present"]
-    if is_heard and is_silent:
+    if is_observable and is_silent:
         return True
     # Older releases do not report the `signs` field. In their status, a validator
     # counts as absent if it is not connected.
     return is_validator and not row["connected"] and "signs" not in row
 
 
-def _shown_absence(row: ValidatorStatus, status: Status) -> str:
+def _describe_absence(row: ValidatorStatus, status: Status) -> str:
     """Return a missing validator's address and what is known about its absence."""
-    address, known = row["address"], []
+    address, evidence = row["address"], []
     if not row.get("has_log", True):
-        known.append(
+        evidence.append(
             "lost its safety log and does not sign: it resumes automatically after "
             "`chandlery join --key`, and otherwise needs `chandlery recover`"
         )
     elif (age_s := row.get("signed_age_s")) is not None:
         connected = "connected, but " if row["connected"] else ""
-        age, height = duration(age_s), row["signed_height"]
-        known.append(f"{connected}signed nothing since block {height}, {age} ago")
+        age, height = format_duration(age_s), row["signed_height"]
+        evidence.append(f"{connected}signed nothing since block {height}, {age} ago")
     if reason := (status.get("unreachable") or {}).get(address):
-        known.append(reason)
-    return f"{address} ({'; '.join(known)})" if known else str(address)
+        evidence.append(reason)
+    return f"{address} ({'; '.join(evidence)})" if evidence else str(address)
 
 
-def _doubles(status: Status) -> Iterator[Finding]:
+def _duplicate_key_findings(status: Status) -> Iterator[Finding]:
     """Report validator keys that are in use on two machines."""
     for row in status["validators"]:
         if row.get("is_doubled"):
-            whose = "this node" if row.get("self") else row["address"]
+            subject = "this node" if row.get("self") else row["address"]
             yield Finding(
                 f"{row['address']} runs twice",
-                f"two nodes with the key of {whose} replace each other's connection: "
+                f"two nodes with the key of {subject} replace each other's connection: "
                 "stop one of them, because only one node may use a key",
             )
 
 
-def _evidence(status: Status) -> Iterator[Finding]:
+def _evidence_findings(status: Status) -> Iterator[Finding]:
     if status.get("evidence"):
         yield Finding(
             "evidence",
@@ -537,18 +578,18 @@ def _evidence(status: Status) -> Iterator[Finding]:
         )
 
 
-def _start(status: Status) -> Iterator[Finding]:
+def _not_started_findings(status: Status) -> Iterator[Finding]:
     """Before the genesis time, report how long it is until the chain starts and which
     validators are not running yet.
     """
-    if not (when := countdown(status)):
+    if not (time_left := describe_countdown(status)):
         return
-    yield Finding(START, when)
-    if gone := _gone(status):
-        missing = ", ".join(_shown_absence(row, status) for row in gone)
+    yield Finding(NOT_STARTED_SUBJECT, time_left)
+    if absent := _absent_validators(status):
+        missing = ", ".join(_describe_absence(row, status) for row in absent)
         yield Finding(
             "not here yet",
-            f"{len(gone)} of {len(status['validators'])} validators have not started "
+            f"{len(absent)} of {len(status['validators'])} validators have not started "
             f"yet: {missing}; {status['quorum']} are needed for the first block",
         )
 
@@ -556,22 +597,23 @@ def _start(status: Status) -> Iterator[Finding]:
 # Findings about the node itself
 
 
-def _own_links(status: Status) -> Iterator[Finding]:
+def _connection_findings(status: Status) -> Iterator[Finding]:
     """Report problems with this node's peer connections, and whether the node is still
     downloading old blocks.
     """
-    if _is_validator(status) and (why := hindrance(status)):
-        yield Finding(NOT_DIALLABLE, why)
-    if _is_cut_off(status):
-        yield Finding(NO_PEERS, _isolation(status))
+    if _is_validator(status) and (reason := unreachable_reason(status)):
+        yield Finding(NOT_DIALLABLE, reason)
+    if _is_isolated(status):
+        yield Finding(NO_PEERS, _explain_isolation(status))
     elif _is_validator(status):
         reasons = status.get("unreachable") or {}
-        apart = [r["address"] for r in status["validators"] if _is_apart(r)]
-        if apart:
-            whom = [f"{a} ({reasons[a]})" if a in reasons else a for a in apart]
+        unlinked = [r["address"] for r in status["validators"] if _is_unlinked(r)]
+        if unlinked:
+            labels = [f"{a} ({reasons[a]})" if a in reasons else a for a in unlinked]
             yield Finding(
                 NO_LINKS,
-                f"this node has no link to {', '.join(whom)}, though blocks show that "
+                f"this node has no link to {', '.join(labels)}, though blocks show "
+                "that "
                 "it signs: check the network between them; other validators relay "
                 "their messages meanwhile",
             )
@@ -580,7 +622,7 @@ def _own_links(status: Status) -> Iterator[Finding]:
         yield Finding(CATCHING_UP, f"catching up: block {now} of {goal}")
 
 
-def _behind_pruned_peers(status: Status) -> Finding:
+def _needs_snapshot_finding(status: Status) -> Finding:
     height, syncing = status["head"]["height"], status["syncing"]
     goal = int(syncing["highestBlock"], 16) if syncing else height
     return Finding(
@@ -592,85 +634,90 @@ def _behind_pruned_peers(status: Status) -> Finding:
     )
 
 
-def _is_apart(row: ValidatorStatus) -> bool:
+def _is_unlinked(row: ValidatorStatus) -> bool:
     return bool(not row["connected"] and not row.get("self") and row.get("signs"))
 
 
-def _isolation(status: Status) -> str:
+def _explain_isolation(status: Status) -> str:
     """Explain why this non-validator node has no peers, and how to fix that."""
-    alone = "this node is connected to nobody"
+    message = "this node is connected to nobody"
     reasons: dict[str, str] = status.get("unreachable") or {}
-    if any(NOT_ADMITTED in reason for reason in reasons.values()):
+    if any(NOT_ADMITTED_TEXT in reason for reason in reasons.values()):
         node = status["node"]
         return (
-            f"{alone}: the other nodes do not admit it. The operator of one of them "
+            f"{message}: the other nodes do not admit it. The operator of one of them "
             f"can invite it with `chandlery peers allow NODE_DIR {node}`"
         )
-    told = "; ".join(f"{who} at {why}" for who, why in list(reasons.items())[:3])
-    age = duration(status["head"]["age_s"])
+    details = "; ".join(f"{who} at {why}" for who, why in list(reasons.items())[:3])
+    age = format_duration(status["head"]["age_s"])
     no_peers = "[p2p] peers in its node.toml is empty, and no node dials it"
-    return f"{alone}, and has received no block for {age}: {told or no_peers}"
+    return f"{message}, and has received no block for {age}: {details or no_peers}"
 
 
-def _own_signing(status: Status) -> Iterator[Finding]:
+def _signing_findings(status: Status) -> Iterator[Finding]:
     signing = status["consensus"]["signing"]
     age_s = status.get("foreign_signature_age_s")
-    if _is_validator(status) and age_s is not None and age_s < FOREIGN_SIGNATURE_S:
+    if (
+        _is_validator(status)
+        and age_s is not None
+        and age_s < FOREIGN_SIGNATURE_WARNING_S
+    ):
         yield Finding(
             "the key of this node signs elsewhere",
             "peers hold signatures of this validator that its safety log lacks (last "
-            f"seen {duration(age_s)} ago): its key runs on another machine, or an "
-            "older copy of its folder was restored; stop the other copy",
+            f"seen {format_duration(age_s)} ago): its key runs on another machine, or "
+            "an older copy of its folder was restored; stop the other copy",
         )
-    elif countdown(status):
+    elif describe_countdown(status):
         return
     elif _is_validator(status) and signing not in ("yes", "observer"):
         yield Finding(NOT_SIGNING, f"this node does not sign: {signing}")
 
 
-def _own_machine(status: Status) -> Iterator[Finding]:
-    yield from _certificate(status)
+def _machine_findings(status: Status) -> Iterator[Finding]:
+    yield from _certificate_findings(status)
     if not (disk := status.get("disk")):
         return
     free = disk["free_bytes"]
     if disk["is_low"]:
         yield Finding(
             "disk",
-            f"only {shown(free)} ({free / disk['total_bytes']:.0%}) are free on the "
+            f"only {format_bytes(free)} ({free / disk['total_bytes']:.0%}) are free on "
+            "the "
             "disk of this node: make room, because it stops signing when the disk is "
             "full",
         )
-    elif (days := disk.get("days_left")) is not None and days < FEW_DAYS:
+    elif (days := disk.get("days_left")) is not None and days < DISK_WARNING_DAYS:
         yield Finding(
-            DISK_FILLING,
+            DISK_NEARLY_FULL,
             f"the disk of this node ({free / 1e9:.0f} GB free) will be full in "
             f"{days:.1f} days at the last day's rate: make room, or find out what "
             "fills it",
         )
 
 
-def _certificate(status: Status) -> Iterator[Finding]:
+def _certificate_findings(status: Status) -> Iterator[Finding]:
     """Report that the public port is closed, or that its certificate expires soon."""
-    if why := status.get("why_not_public"):
+    if reason := status.get("why_not_public"):
         yield Finding(
             "the public port is closed",
-            f"the public port is closed: {why}; it opens automatically within a "
+            f"the public port is closed: {reason}; it opens automatically within a "
             "minute once that is fixed",
         )
     days = status.get("certificate_days_left")
-    if days is None or days > CERTIFICATE_DAYS:
+    if days is None or days > CERTIFICATE_WARNING_DAYS:
         return
-    when = (
+    expiry_text = (
         f"expires in {days:.0f} days" if days > 0 else "has expired: browsers refuse it"
     )
     yield Finding(
-        CERTIFICATE,
-        f"the certificate of the public port {when}; renew it, and the node loads the "
-        "new one without a restart",
+        CERTIFICATE_SUBJECT,
+        f"the certificate of the public port {expiry_text}; renew it, and the node "
+        "loads the new one without a restart",
     )
 
 
-def _own_role(status: Status) -> Iterator[Finding]:
+def _role_findings(status: Status) -> Iterator[Finding]:
     if status.get("role") == "removed":
         yield Finding(
             "removed",
@@ -682,7 +729,7 @@ def _own_role(status: Status) -> Iterator[Finding]:
         yield Finding("follower", "this node follows the chain; it is not a validator")
 
 
-def _continued(status: Status) -> Iterator[Finding]:
+def _continuation_notices(status: Status) -> Iterator[Finding]:
     """Report each time that the chain was resumed with `chandlery genesis continue`.
     Operators run that command after too many validator keys were lost for a quorum.
     """
@@ -695,28 +742,31 @@ def _continued(status: Status) -> Iterator[Finding]:
         )
 
 
-def _versions(status: Status) -> Iterator[Finding]:
-    own = status.get("version")
-    told = {row["address"]: row.get("version") for row in status["validators"]}
-    told |= {peer["address"]: peer.get("version") for peer in status.get("peers", ())}
-    for address, version in told.items():
-        if own and version and version != own:
-            words = (
+def _version_notices(status: Status) -> Iterator[Finding]:
+    own_version = status.get("version")
+    versions = {row["address"]: row.get("version") for row in status["validators"]}
+    versions |= {
+        peer["address"]: peer.get("version") for peer in status.get("peers", ())
+    }
+    for address, version in versions.items():
+        if own_version and version and version != own_version:
+            version_label = (
                 "an earlier version" if version == "earlier" else f"version {version}"
             )
             yield Finding(
                 f"version of {address}",
-                f"{address} runs {words} and this node runs {own}: upgrade the nodes "
-                "one at a time",
+                f"{address} runs {version_label} and this node runs {own_version}: "
+                "upgrade the nodes one at a time",
             )
 
 
-def _early_time(status: Status) -> Iterator[Finding]:
+def _future_timestamp_findings(status: Status) -> Iterator[Finding]:
     ahead_s = status["head"].get("ahead_s") or 0
-    if ahead_s > CLOCK_OFF_S and not countdown(status):
+    if ahead_s > CLOCK_SKEW_FAULT_S and not describe_countdown(status):
         yield Finding(
             "early time",
-            f"the newest block is dated {duration(ahead_s)} ahead of this clock: "
+            f"the newest block is dated {format_duration(ahead_s)} ahead of this "
+            "clock: "
             "either this clock is behind, or the proposer's was ahead; new blocks "
             "repeat that timestamp until the clocks reach it",
         )
@@ -738,7 +788,7 @@ def _is_validator(status: Status) -> bool:
     )
 
 
-def _has_a_double(status: Status) -> bool:
+def _has_duplicate_key(status: Status) -> bool:
     """Return whether another node appears to be using this node's key.
 
     Peers then keep dropping the connection of one node in favour of the other. This
@@ -747,16 +797,18 @@ def _has_a_double(status: Status) -> bool:
     return any(r.get("self") and r.get("is_doubled") for r in status["validators"])
 
 
-def _is_cut_off(status: Status) -> bool:
+def _is_isolated(status: Status) -> bool:
     """Return whether this node is a non-validator that has no peers and cannot reach
     any.
     """
-    is_alone = status.get("peers") == [] and not _is_validator(status)
-    return bool(is_alone and (status["head"]["overdue"] or status.get("unreachable")))
+    is_isolated = status.get("peers") == [] and not _is_validator(status)
+    return bool(
+        is_isolated and (status["head"]["overdue"] or status.get("unreachable"))
+    )
 
 
-def _where(status: Status) -> str:
+def _describe_position(status: Status) -> str:
     consensus = status["consensus"]
-    where = f"height {consensus['height']}, round {consensus['round']}"
+    position = f"height {consensus['height']}, round {consensus['round']}"
     timer_s = consensus.get("next_timer_s")
-    return where if timer_s is None else f"{where}; next timer in {timer_s:.1f} s"
+    return position if timer_s is None else f"{position}; next timer in {timer_s:.1f} s"

@@ -28,17 +28,17 @@ MIN_GAS_CAP = 8_000_000
 """Lower bound of the per-transaction gas cap. It is enough to deploy a contract of the
 maximum size.
 """
-TRIAL_TIME_MS = 30_000
+SIMULATION_TIMEOUT_MS = 30_000
 """Time limit for simulating a transaction to measure its gas use. The simulation
 normally runs out of gas long before this limit.
 """
-MAX_REFUSED_TRIALS = 4
+MAX_OVER_CAP_SIMULATIONS = 4
 """Maximum number of simulated transactions per request that may exceed the gas cap. At
 this count, the node stops simulating the request's transactions. It refuses any
 remaining transaction whose gas limit is above the cap.
 """
 
-Answer = Hash32 | TxError
+SubmitResult = Hash32 | TxError
 
 
 def gas_cap(executor_name: str, round_timeout_ms: int) -> int:
@@ -47,9 +47,9 @@ def gas_cap(executor_name: str, round_timeout_ms: int) -> int:
     return max(MIN_GAS_CAP, per_ms * round_timeout_ms)
 
 
-async def submit_capped(
+async def submit_with_gas_cap(
     chain: Chain, driver: Driver, raws: Sequence[bytes]
-) -> list[Answer]:
+) -> list[SubmitResult]:
     """Submit a client's transactions to the pool, refusing those whose execution would
     use more gas than `gas_cap` allows.
     """
@@ -57,27 +57,27 @@ async def submit_capped(
     answers = await driver.submit(raws, cap)
     passed: list[int] = []
     refused = 0
-    for at, answer in enumerate(answers):
+    for index, answer in enumerate(answers):
         if not isinstance(answer, TxError) or answer.kind is not Refusal.GAS_CAP:
             continue
-        if refused >= MAX_REFUSED_TRIALS:
-            why = f"{Refusal.POOL_FULL}: too many heavy transactions in one request"
-            answers[at] = TxError(answer.hash, Refusal.POOL_FULL, why)
-        elif await _gas_used(chain, raws[at], cap) <= cap:
-            passed.append(at)
+        if refused >= MAX_OVER_CAP_SIMULATIONS:
+            reason = f"{Refusal.POOL_FULL}: too many heavy transactions in one request"
+            answers[index] = TxError(answer.hash, Refusal.POOL_FULL, reason)
+        elif await _gas_used(chain, raws[index], cap) <= cap:
+            passed.append(index)
         else:
             refused += 1
             driver.measures.pool_refused[str(Refusal.GAS_CAP)] += 1
     if passed:
         admitted = await driver.submit([raws[at] for at in passed])
-        for at, answer in zip(passed, admitted, strict=True):
-            answers[at] = answer
+        for index, answer in zip(passed, admitted, strict=True):
+            answers[index] = answer
     return answers
 
 
 async def _gas_used(chain: Chain, raw: bytes, cap: int) -> int:
     """Run a transaction as a call and return the gas that it uses before refunds."""
-    tx, [sender] = decode_transaction(raw), chain.senders([raw])
+    tx, [sender] = decode_transaction(raw), chain.recover_senders([raw])
     call = Call(
         sender=sender,
         to=tx.to,
@@ -93,13 +93,18 @@ async def _gas_used(chain: Chain, raw: bytes, cap: int) -> int:
             for account, slots in tx.access_list
         ),
         authorizations=tuple(map(_encode_authorization, tx.authorizations)),
-        time_ms=TRIAL_TIME_MS,
+        time_ms=SIMULATION_TIMEOUT_MS,
     )
-    env, view = await chain.state_to_come(sender)
-    result = await chain.blocking(partial(view.call, call, env, {}))
+    env, view = await chain.next_state_for(sender)
+    result = await chain.run_blocking(partial(view.call, call, env, {}))
     return max(result.gas_used, result.gas_spent)
 
 
-def _encode_authorization(given: Authorization) -> bytes:
-    numbers = map(rlp.from_int, (given.nonce, given.y_parity, given.r, given.s))
-    return rlp.encode([rlp.from_int(given.chain_id), given.address, *numbers])
+def _encode_authorization(authorization: Authorization) -> bytes:
+    numbers = map(
+        rlp.from_int,
+        (authorization.nonce, authorization.y_parity, authorization.r, authorization.s),
+    )
+    return rlp.encode(
+        [rlp.from_int(authorization.chain_id), authorization.address, *numbers]
+    )

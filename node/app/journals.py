@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from chandlery.common.documents import Unreadable, read_text
+from chandlery.common.documents import UnreadableInputError, read_text
 from chandlery.node.chain.validators import SigningDomain, Verifier
 from chandlery.node.gossip.records import NodeRecord, decode_record
 from chandlery.node.primitives.keccak import keccak256
@@ -16,9 +16,9 @@ from chandlery.node.primitives.types import Hash32
 
 POOL_FILE = "pool.journal"
 MAX_OBSOLETE_BYTES = 1_000_000
-ACCEPTED, GONE = b"+", b"-"
-_HEAD = struct.Struct(">II")
-_CHECKSUMS = {kind: zlib.crc32(kind) for kind in (ACCEPTED, GONE)}
+ACCEPTED_TAG, REMOVED_TAG = b"+", b"-"
+_RECORD_HEADER = struct.Struct(">II")
+_CHECKSUMS = {kind: zlib.crc32(kind) for kind in (ACCEPTED_TAG, REMOVED_TAG)}
 
 log = logging.getLogger(__name__)
 
@@ -41,9 +41,9 @@ class FilePoolJournal:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._waiting: dict[Hash32, bytes] = {}
+        self._pending: dict[Hash32, bytes] = {}
         """Accepted transactions that are still in the pool."""
-        self._waiting_bytes = 0
+        self._pending_bytes = 0
         self._unwritten: deque[bytes] = deque()
         # The journal's file descriptor, or None. If it is None, the next write replaces
         # the whole file instead of appending.
@@ -58,33 +58,33 @@ class FilePoolJournal:
         except OSError as error:
             log.error(
                 "%s cannot be read, so its pending transactions are lost: %s",
-                *_of(error),
+                *_error_details(error),
             )
             return []
-        for kind, content in _records(data):
-            if kind == ACCEPTED:
-                self._keep(keccak256(content), content)
+        for kind, content in _decode_records(data):
+            if kind == ACCEPTED_TAG:
+                self._track(keccak256(content), content)
             else:
-                self._forget(Hash32(content))
-        return list(self._waiting.values())
+                self._untrack(Hash32(content))
+        return list(self._pending.values())
 
     @property
-    def is_behind(self) -> bool:
+    def has_unwritten_changes(self) -> bool:
         return bool(self._unwritten)
 
     def add(self, accepted: Mapping[Hash32, bytes]) -> None:
         for tx_hash, raw in accepted.items():
-            if tx_hash not in self._waiting:
-                self._keep(tx_hash, raw)
-                self._unwritten.extend(_record(ACCEPTED, raw))
+            if tx_hash not in self._pending:
+                self._track(tx_hash, raw)
+                self._unwritten.extend(_encode_record(ACCEPTED_TAG, raw))
 
-    def forget(self, hashes: Iterable[Hash32]) -> None:
+    def remove(self, hashes: Iterable[Hash32]) -> None:
         for tx_hash in hashes:
             # Most of these transactions were never written to the journal. The journal
             # holds only transactions that clients submitted directly to this node.
-            if tx_hash in self._waiting:
-                self._forget(tx_hash)
-                self._unwritten.extend(_record(GONE, tx_hash))
+            if tx_hash in self._pending:
+                self._untrack(tx_hash)
+                self._unwritten.extend(_encode_record(REMOVED_TAG, tx_hash))
 
     def write(self) -> None:
         """Write the buffered records to the journal file.
@@ -97,15 +97,16 @@ class FilePoolJournal:
             parts.append(self._unwritten.popleft())
         data = b"".join(parts)
         try:
-            if self._file is None or self._is_outdated(len(data)):
-                self._write_anew()
+            if self._file is None or self._needs_compaction(len(data)):
+                self._rewrite()
             else:
                 _write_all(self._file, data)
                 self._size += len(data)
         except OSError as error:
             self._close()
             log.error(
-                "%s: accepted transactions may not survive a restart: %s", *_of(error)
+                "%s: accepted transactions may not survive a restart: %s",
+                *_error_details(error),
             )
 
     def close(self) -> None:
@@ -114,27 +115,29 @@ class FilePoolJournal:
             self.write()
         self._close()
 
-    def _is_outdated(self, more_bytes: int) -> bool:
+    def _needs_compaction(self, more_bytes: int) -> bool:
         """Return whether the file should be rewritten instead of appended to."""
-        obsolete = self._size + more_bytes - self._waiting_bytes
-        return self._file is None or obsolete > MAX_OBSOLETE_BYTES + self._waiting_bytes
+        obsolete = self._size + more_bytes - self._pending_bytes
+        return self._file is None or obsolete > MAX_OBSOLETE_BYTES + self._pending_bytes
 
-    def _keep(self, tx_hash: Hash32, raw: bytes) -> None:
-        self._waiting[tx_hash] = raw
-        self._waiting_bytes += _HEAD.size + 1 + len(raw)
+    def _track(self, tx_hash: Hash32, raw: bytes) -> None:
+        self._pending[tx_hash] = raw
+        self._pending_bytes += _RECORD_HEADER.size + 1 + len(raw)
 
-    def _forget(self, tx_hash: Hash32) -> None:
-        raw = self._waiting.pop(tx_hash, None)
+    def _untrack(self, tx_hash: Hash32) -> None:
+        raw = self._pending.pop(tx_hash, None)
         if raw is not None:
-            self._waiting_bytes -= _HEAD.size + 1 + len(raw)
+            self._pending_bytes -= _RECORD_HEADER.size + 1 + len(raw)
 
-    def _write_anew(self) -> None:
+    def _rewrite(self) -> None:
         """Replace the file atomically with one that holds only the pending
         transactions.
         """
         self._close()
-        waiting = list(self._waiting.values())
-        data = b"".join(part for raw in waiting for part in _record(ACCEPTED, raw))
+        waiting = list(self._pending.values())
+        data = b"".join(
+            part for raw in waiting for part in _encode_record(ACCEPTED_TAG, raw)
+        )
         fresh = self._path.with_name(self._path.name + ".new")
         file = os.open(
             fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o600
@@ -153,25 +156,25 @@ class FilePoolJournal:
             self._file = None
 
 
-def _record(kind: bytes, content: bytes) -> tuple[bytes, bytes]:
+def _encode_record(kind: bytes, content: bytes) -> tuple[bytes, bytes]:
     """Return a journal record's header and content as two byte strings. They are not
     concatenated here, to avoid copying the content.
     """
     checksum = zlib.crc32(content, _CHECKSUMS[kind])
-    return _HEAD.pack(len(content) + 1, checksum) + kind, content
+    return _RECORD_HEADER.pack(len(content) + 1, checksum) + kind, content
 
 
-def _records(data: bytes) -> Iterator[tuple[bytes, bytes]]:
+def _decode_records(data: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield (kind, content) for each record up to the first damaged one."""
-    at = 0
-    while at + _HEAD.size <= len(data):
-        length, checksum = _HEAD.unpack_from(data, at)
-        at += _HEAD.size
-        body = data[at : at + length]
+    offset = 0
+    while offset + _RECORD_HEADER.size <= len(data):
+        length, checksum = _RECORD_HEADER.unpack_from(data, offset)
+        offset += _RECORD_HEADER.size
+        body = data[offset : offset + length]
         if not body or len(body) < length or zlib.crc32(body) != checksum:
             return
         yield body[:1], body[1:]
-        at += length
+        offset += length
 
 
 def _write_all(file: int, data: bytes) -> None:
@@ -180,7 +183,7 @@ def _write_all(file: int, data: bytes) -> None:
         rest = rest[os.write(file, rest) :]
 
 
-def _of(error: OSError) -> tuple[object, object]:
+def _error_details(error: OSError) -> tuple[object, object]:
     return error.filename or POOL_FILE, error.strerror or error
 
 
@@ -188,13 +191,13 @@ NODES_FILE = "known_nodes"
 MAX_BYTES = 4 * 1024 * 1024
 
 
-class KnownNodes:
+class KnownNodesFile:
     """A file that stores the network addresses of other nodes. After a restart, the
     node uses the file to find peers whose address has changed.
 
-    This class implements `node.driver.ports.RecordKeeper`. Each line holds one address
-    record in hex, followed by a readable comment. Damaged lines are skipped, because
-    peers send the records again.
+    This class implements `node.driver.ports.AddressRecordStore`. Each line holds one
+    address record in hex, followed by a readable comment. Damaged lines are skipped,
+    because peers send the records again.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -206,18 +209,18 @@ class KnownNodes:
             return []
         try:
             lines = read_text(self._path, MAX_BYTES).splitlines()
-        except Unreadable as error:
+        except UnreadableInputError as error:
             log.warning("%s; the file will be rewritten", error)
             return []
-        found = []
+        entries = []
         for line in lines:
             try:
                 record = decode_record(bytes.fromhex(line.partition("#")[0]))
             except ValueError:
                 continue
-            if record.is_signed(domain, verifier):
-                found.append(record)
-        return found
+            if record.has_valid_signature(domain, verifier):
+                entries.append(record)
+        return entries
 
     def save(self, records: Sequence[NodeRecord]) -> None:
         """Replace the file atomically."""

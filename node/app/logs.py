@@ -16,15 +16,15 @@ import orjson
 
 from chandlery.node.config import LogConfig
 
-FIELDS = ("height", "round", "peer")
-PLAIN = "%(asctime)s %(levelname)-7s %(message)s"
+EXTRA_FIELDS = ("height", "round", "peer")
+PLAIN_FORMAT = "%(asctime)s %(levelname)-7s %(message)s"
 UNTHROTTLED_REPEATS = 10
 """Number of times that a message is logged before it is rate-limited."""
-REPEAT_S = 60.0
-MAX_SENTENCES = 1_000
+REPEAT_INTERVAL_S = 60.0
+MAX_TRACKED_MESSAGES = 1_000
 
 
-class Repetitions(logging.Filter):
+class RepeatFilter(logging.Filter):
     """A logging filter that limits a frequently repeated message to once a minute.
 
     The next message that is logged says how many were suppressed. Messages count as
@@ -34,37 +34,41 @@ class Repetitions(logging.Filter):
 
     def __init__(self) -> None:
         super().__init__()
-        self._said: dict[object, _Said] = {}
+        self._repeats: dict[object, _RepeatState] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether to log the record."""
         key = record.name, str(record.msg), getattr(record, "peer", None)
-        said = self._said.pop(key, None) or _Said()
-        self._said[key] = said  # Reinserting keeps the most recent key last.
-        if record.created - said.heard_s >= REPEAT_S:
-            said.times = 0
-        if len(self._said) > MAX_SENTENCES:
-            del self._said[next(iter(self._said))]
-        said.heard_s = record.created
-        said.times += 1
-        if said.times > UNTHROTTLED_REPEATS and record.created - said.said_s < REPEAT_S:
-            said.unsaid += 1
+        log_state = self._repeats.pop(key, None) or _RepeatState()
+        self._repeats[key] = log_state  # Reinserting keeps the most recent key last.
+        if record.created - log_state.last_seen_s >= REPEAT_INTERVAL_S:
+            log_state.count = 0
+        if len(self._repeats) > MAX_TRACKED_MESSAGES:
+            del self._repeats[next(iter(self._repeats))]
+        log_state.last_seen_s = record.created
+        log_state.count += 1
+        if (
+            log_state.count > UNTHROTTLED_REPEATS
+            and record.created - log_state.last_logged_s < REPEAT_INTERVAL_S
+        ):
+            log_state.suppressed += 1
             return False
-        if said.unsaid:
+        if log_state.suppressed:
             record.msg = (
-                f"{record.getMessage()} ({said.unsaid} similar messages suppressed)"
+                f"{record.getMessage()} ({log_state.suppressed} similar messages "
+                "suppressed)"
             )
             record.args = ()
-        said.said_s, said.unsaid = record.created, 0
+        log_state.last_logged_s, log_state.suppressed = record.created, 0
         return True
 
 
 @dataclass(slots=True)
-class _Said:
-    heard_s: float = 0.0
-    said_s: float = 0.0
-    times: int = 0
-    unsaid: int = 0
+class _RepeatState:
+    last_seen_s: float = 0.0
+    last_logged_s: float = 0.0
+    count: int = 0
+    suppressed: int = 0
 
 
 class JsonFormatter(logging.Formatter):
@@ -72,14 +76,14 @@ class JsonFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the record as JSON, with its extra fields and any traceback."""
-        at = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
+        timestamp = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
         line: dict[str, Any] = {
-            "at": f"{at}.{int(record.msecs):03d}Z",
+            "at": f"{timestamp}.{int(record.msecs):03d}Z",
             "level": record.levelname.lower(),
             "logger": record.name,
             "message": record.getMessage(),
         }
-        for name in FIELDS:
+        for name in EXTRA_FIELDS:
             value = getattr(record, name, None)
             if value is not None:
                 line[name] = "0x" + value.hex() if isinstance(value, bytes) else value
@@ -90,13 +94,15 @@ class JsonFormatter(logging.Formatter):
 
 def configure_logging(config: LogConfig) -> None:
     """Send all loggers to stderr in the configured format."""
-    plain = config.format == "plain" or (
+    is_plain_format = config.format == "plain" or (
         config.format == "auto" and sys.stderr.isatty()
     )
     handler = logging.StreamHandler()
-    handler.addFilter(Repetitions())
+    handler.addFilter(RepeatFilter())
     handler.setFormatter(
-        logging.Formatter(PLAIN, "%H:%M:%S") if plain else JsonFormatter()
+        logging.Formatter(PLAIN_FORMAT, "%H:%M:%S")
+        if is_plain_format
+        else JsonFormatter()
     )
     logging.basicConfig(level=config.level.upper(), handlers=[handler], force=True)
     # py-evm and web libraries log every opcode and request at debug level.

@@ -24,35 +24,35 @@ from typing import TYPE_CHECKING, Any, cast
 
 import uvloop
 
-from chandlery.common.log_files import reopen_on_hangup
+from chandlery.common.log_files import reopen_on_sighup
 from chandlery.node.app.admin import AdminServer
 from chandlery.node.app.admin_methods import private_methods
 from chandlery.node.app.chain import NodeChain
 from chandlery.node.app.diagnosis import (
-    StartWatch,
+    CountdownMonitor,
     clock_offset_s,
     findings,
-    least_wait_ms,
+    min_network_latency_ms,
 )
 from chandlery.node.app.journals import (
     POOL_FILE,
     FilePoolJournal,
-    KnownNodes,
+    KnownNodesFile,
 )
 from chandlery.node.app.logs import EventLog, configure_logging
 from chandlery.node.app.maintenance import Maintenance
 from chandlery.node.app.reachability import endpoint_finder, wait_for_addresses
 from chandlery.node.app.restarts import (
-    WHY_SILENT,
+    LOST_LOG_REASON,
     certificate_days_left,
-    certificate_hindrance,
-    port_hindrance,
-    sign_again,
-    until_certificate_usable,
-    until_port_usable,
-    until_safe,
+    certificate_problem,
+    port_problem,
+    resume_signing,
+    wait_for_certificate,
+    wait_for_port,
+    wait_until_safe_to_sign,
 )
-from chandlery.node.app.watches import DiskSpace, StallWatch, TroubleWatch
+from chandlery.node.app.watches import DiskSpaceMonitor, ProblemMonitor, StallMonitor
 from chandlery.node.chain.genesis import Genesis, load_genesis
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.config import (
@@ -69,27 +69,30 @@ from chandlery.node.driver.ports import BlockStore
 from chandlery.node.execution.executor import Executor, StateSettings
 from chandlery.node.execution.select import open_executor, select_crypto
 from chandlery.node.gossip.gossip import Gossip
-from chandlery.node.gossip.records import RecordKind, is_location
+from chandlery.node.gossip.records import RecordKind, is_valid_location
 from chandlery.node.metrics import Counters, NodeCollector
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address
 from chandlery.node.rpc.cache import ResponseCache
 from chandlery.node.rpc.scheduler import RequestScheduler
 from chandlery.node.rpc.service import RpcService
-from chandlery.node.storage.data_folders import set_aside
+from chandlery.node.storage.data_folders import move_data_aside
 from chandlery.node.storage.directory import (
     StateDirectory,
     check_access,
     check_not_halted,
-    give_to_owner,
-    halt,
-    is_returning,
+    chown_to_directory_owner,
+    has_lost_log_marker,
+    write_halt_marker,
 )
 from chandlery.node.storage.keystore import load_node_key
 from chandlery.node.storage.log_index import LogIndex
-from chandlery.node.storage.system import SystemClock, thread_lanes
+from chandlery.node.storage.system import SystemClock, start_worker_threads
 from chandlery.node.transport.certificates import renew_if_damaged
-from chandlery.node.transport.handshake import AGENT_OF, wire_version_with
+from chandlery.node.transport.handshake import (
+    USER_AGENT_FORMAT,
+    advertised_wire_version,
+)
 from chandlery.node.transport.mesh import Mesh
 from chandlery.node.transport.settings import Invitations
 from chandlery.node.txpool.pool import TxPool
@@ -98,8 +101,8 @@ from chandlery.node.txpool.queues import PoolLimits
 if TYPE_CHECKING:
     from chandlery.node.app.status_types import Status
 
-COLLECTOR_THRESHOLDS = 50_000, 20, 20
-GIVE_BACK_S = 60.0
+GC_THRESHOLDS = 50_000, 20, 20
+MEMORY_RELEASE_INTERVAL_S = 60.0
 M_TRIM_THRESHOLD, M_TOP_PAD, M_MMAP_THRESHOLD = -1, -2, -3
 MALLOC_OPTIONS = {
     M_TRIM_THRESHOLD: 32 << 20,
@@ -117,10 +120,10 @@ def tune_garbage_collector() -> None:
     """
     gc.collect()
     gc.freeze()
-    gc.set_threshold(*COLLECTOR_THRESHOLDS)
+    gc.set_threshold(*GC_THRESHOLDS)
 
 
-def keep_freed_memory() -> None:
+def tune_malloc() -> None:
     """Make glibc keep freed memory until `release_free_memory` releases it.
 
     By default, glibc returns the memory of each large block or response to the kernel,
@@ -139,7 +142,7 @@ async def release_free_memory() -> None:
     """
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     while trim is not None:
-        await asyncio.sleep(GIVE_BACK_S)
+        await asyncio.sleep(MEMORY_RELEASE_INTERVAL_S)
         await asyncio.to_thread(trim, 0)
 
 
@@ -164,17 +167,17 @@ def open_state(
     Raises ExecutorUnavailable and ExecutorFailed.
     """
 
-    def opened() -> Executor:
+    def open_configured_executor() -> Executor:
         kinds = config.kind, config.verify_with
         return open_executor(kinds[0], folder, genesis, kinds[1], settings)
 
-    executor = opened()
+    executor = open_configured_executor()
     height, digest = executor.head
-    stored = store.at(height) if height else None
+    stored = store.block_at(height) if height else None
     if digest == (stored.digest if stored else genesis.digest):
         return executor
     executor.close()
-    aside = set_aside(folder, "damaged")
+    damaged_dir = move_data_aside(folder, "damaged")
     newest = store.head()
     log.warning(
         "the state of block %d does not belong to the block log, which ends at block "
@@ -182,21 +185,21 @@ def open_state(
         "you remove it",
         height,
         newest.height if newest else 0,
-        aside,
+        damaged_dir,
     )
-    return opened()
+    return open_configured_executor()
 
 
 STALL_POLL_S = 5.0
-MOST_DESCRIPTORS = 65_536
+MAX_FILE_DESCRIPTORS = 65_536
 
 
 def run_node(config: NodeConfig) -> int:
     """Run the node until a signal or a failure, and return the exit code."""
     configure_logging(config.log)
-    reopen_on_hangup()
-    _take_descriptors()
-    keep_freed_memory()
+    reopen_on_sighup()
+    _raise_descriptor_limit()
+    tune_malloc()
     select_crypto(config.executor.crypto)
     try:
         check_access(config.directory)
@@ -216,11 +219,11 @@ def run_node(config: NodeConfig) -> int:
         if exit_code is None:
             raise
         if type(error) is RefusedForSafety:
-            halt(config.directory, str(error))
+            write_halt_marker(config.directory, str(error))
         log.error("the node ends: %s", error)
         return int(exit_code)
     finally:
-        give_to_owner(config.directory)
+        chown_to_directory_owner(config.directory)
     return 0
 
 
@@ -246,14 +249,12 @@ async def _run(
     SIGINT and SIGTERM set `signalled`. They can arrive while the node is already
     stopping for a restart, and the caller must then exit instead.
     """
-    await wait_for_addresses(_hosts(config))
+    await wait_for_addresses(_listen_hosts(config))
     public = config.public
-    hindrance = certificate_hindrance(config.directory, public) or port_hindrance(
-        public
-    )
-    if hindrance:
+    problem = certificate_problem(config.directory, public) or port_problem(public)
+    if problem:
         config = replace(config, public=replace(public, port=0))
-    again: list[asyncio.Task[Callable[[], None]]] = []
+    retry_tasks: list[asyncio.Task[Callable[[], None]]] = []
     async with open_node(config, genesis, key) as node:
 
         def on_signal() -> None:
@@ -264,25 +265,31 @@ async def _run(
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, on_signal)
         tune_garbage_collector()
-        if remark := _unused_cores(config):
+        if remark := _unused_cores_warning(config):
             log.warning(remark)
         log.info("ready", extra={"height": node.driver.head.header.number})
-        if is_returning(config.directory):
-            again.append(asyncio.create_task(_signing(node, config, genesis, key)))
-        if hindrance:
-            node.chain.why_not_public = hindrance
-            again.append(asyncio.create_task(_serving(node, config.directory, public)))
+        if has_lost_log_marker(config.directory):
+            retry_tasks.append(
+                asyncio.create_task(_recover_signing(node, config, genesis, key))
+            )
+        if problem:
+            node.chain.public_port_error = problem
+            retry_tasks.append(
+                asyncio.create_task(
+                    _wait_for_public_port(node, config.directory, public)
+                )
+            )
         try:
             await node.driver.run()
         finally:
-            done = [task.result() for task in again if task.done()]
-            for task in again:
+            done = [task.result() for task in retry_tasks if task.done()]
+            for task in retry_tasks:
                 task.cancel()
     log.info("stopped at height %d", node.driver.head.header.number)
     return done[0] if done else None
 
 
-async def _signing(
+async def _recover_signing(
     node: Node, config: NodeConfig, genesis: Genesis, key: PrivateKey
 ) -> Callable[[], None]:
     """Recover a validator that has lost its log of signed messages.
@@ -290,18 +297,18 @@ async def _signing(
     Wait until signing is safe again, and then stop the node. Return a callback that
     creates a new log. The caller runs the callback and restarts the node.
     """
-    above = await until_safe(node.driver, key.address)
-    return partial(sign_again, config.directory, genesis, key.address, above)
+    safe_height = await wait_until_safe_to_sign(node.driver, key.address)
+    return partial(resume_signing, config.directory, genesis, key.address, safe_height)
 
 
-async def _serving(
+async def _wait_for_public_port(
     node: Node, directory: Path, public: PublicConfig
 ) -> Callable[[], None]:
     """Wait until the public JSON-RPC port and its TLS certificate are usable, and then
     stop the node so that it restarts with that port open.
     """
-    await until_certificate_usable(directory, public)
-    await until_port_usable(public)
+    await wait_for_certificate(directory, public)
+    await wait_for_port(public)
     log.info("restarting the node to open its public port")
     node.driver.stop()
     return lambda: None
@@ -315,12 +322,14 @@ async def open_node(
     then start the main loop with `node.driver.run()`.
     """
     async with contextlib.AsyncExitStack() as stack:
-        ports, mesh, maintenance = _open_ports(stack, config, genesis, key)
-        pool = TxPool(_limits(config, genesis), zero_base_fee=_is_free(genesis))
-        driver = Driver(genesis, ports, pool, Gossip(pool), _settings(config))
+        ports, mesh, maintenance = _open_driver_ports(stack, config, genesis, key)
+        pool = TxPool(
+            _pool_limits(config, genesis), zero_base_fee=_has_zero_base_fee(genesis)
+        )
+        driver = Driver(genesis, ports, pool, Gossip(pool), _driver_settings(config))
         await driver.start()
-        await stack.enter_async_context(maintenance.running(driver.fail))
-        disk = DiskSpace(config.directory)
+        await stack.enter_async_context(maintenance.run_in_background(driver.fail))
+        disk = DiskSpaceMonitor(config.directory)
         chain = NodeChain(
             genesis,
             driver,
@@ -333,21 +342,21 @@ async def open_node(
         chain.certificate_days_left = partial(
             certificate_days_left, config.directory, config.public
         )
-        if is_returning(config.directory):
-            chain.why_silent = WHY_SILENT
+        if has_lost_log_marker(config.directory):
+            chain.not_signing_reason = LOST_LOG_REASON
         scheduler = partial(RequestScheduler, True, driver.measures.loop_lag_s.observe)
         private = private_methods(chain, mesh)
         rpc = RpcService(
             chain, config.rpc, config.directory, config.public, scheduler, private
         )
-        rpc.dispatcher.cache = ResponseCache(chain, rpc.call_at_once)
-        collector = _collector(chain, driver, rpc, mesh)
+        rpc.dispatcher.cache = ResponseCache(chain, rpc.call_inline)
+        collector = _metrics_collector(chain, driver, rpc, mesh)
         names = config.rpc.allowed_hosts
         admin = AdminServer(config.metrics, chain.status, collector, names)
         stack.callback(chain.stop)
         watch = _log_warnings(chain, disk, config.directory)
-        for duty in (watch, release_free_memory()):
-            stack.callback(asyncio.create_task(duty).cancel)
+        for job in (watch, release_free_memory()):
+            stack.callback(asyncio.create_task(job).cancel)
         await mesh.start(driver.inbox)
         stack.push_async_callback(mesh.stop)
         await rpc.start()
@@ -366,22 +375,26 @@ async def open_node(
         yield Node(chain, driver, mesh, rpc, admin)
 
 
-def _take_descriptors() -> None:
+def _raise_descriptor_limit() -> None:
     """Raise the limit on open files, since each client and peer needs a descriptor."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = MOST_DESCRIPTORS if hard < 0 else min(hard, MOST_DESCRIPTORS)
-    if 0 <= soft < wanted:
+    soft, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    target_limit = (
+        MAX_FILE_DESCRIPTORS
+        if hard_limit < 0
+        else min(hard_limit, MAX_FILE_DESCRIPTORS)
+    )
+    if 0 <= soft < target_limit:
         with contextlib.suppress(OSError, ValueError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (target_limit, hard_limit))
 
 
-def _hosts(config: NodeConfig) -> list[str]:
+def _listen_hosts(config: NodeConfig) -> list[str]:
     """Return the hosts on which the node listens."""
     public = [config.public.host] if config.public.port else []
     return [config.p2p.host, config.rpc.host, config.metrics.host, *public]
 
 
-def _unused_cores(config: NodeConfig) -> str:
+def _unused_cores_warning(config: NodeConfig) -> str:
     """Return a warning if the `threads` setting leaves CPU cores unused, or else "".
 
     There is no warning if the parent directory contains other nodes. Those nodes
@@ -397,7 +410,7 @@ def _unused_cores(config: NodeConfig) -> str:
     )
 
 
-def _open_ports(
+def _open_driver_ports(
     stack: contextlib.AsyncExitStack,
     config: NodeConfig,
     genesis: Genesis,
@@ -406,13 +419,13 @@ def _open_ports(
     """Open the node's stores, executor and peer network; `stack` will close them."""
     directory = StateDirectory.open(config.directory)
     stack.callback(directory.close)
-    lanes, close_lanes = thread_lanes()
-    stack.callback(close_lanes)
+    workers, close_workers = start_worker_threads()
+    stack.callback(close_workers)
     # The operator may have replaced genesis.json. If the node has not been used yet,
     # adopt the new genesis. Do so only if peers are configured; without peers, the
     # replacement is probably a mistake.
     if config.p2p.peers:
-        directory.follow_genesis(genesis.digest, key.address)
+        directory.reset_for_genesis(genesis.digest, key.address)
     # Opening the stores verifies that the directory belongs to this network. So open
     # the stores first, before the executor touches its state files.
     store, safety = directory.open_stores(genesis.digest, key.address)
@@ -425,7 +438,10 @@ def _open_ports(
     stack.callback(executor.close)
     if config.p2p.tls and renew_if_damaged(config.directory / "tls"):
         log.warning("the TLS certificate was damaged, so the node created a new one")
-    invitations, kept = Invitations(config.directory), KnownNodes(config.directory)
+    invitations, known_nodes = (
+        Invitations(config.directory),
+        KnownNodesFile(config.directory),
+    )
     verifier = Secp256k1Verifier()
     domain = SigningDomain(genesis.chain_id, genesis.digest)
 
@@ -439,9 +455,9 @@ def _open_ports(
     mesh = Mesh(
         config.p2p, key, genesis, tls, invited=invited, revoked=invitations.revoked
     )
-    agent = AGENT_OF.format(wire_version_with(executor.newest_fork))
+    agent = USER_AGENT_FORMAT.format(advertised_wire_version(executor.newest_fork))
     mesh.settings = replace(mesh.settings, agent=agent)
-    mesh.book.restore(kept.load(domain, verifier))
+    mesh.address_book.restore(known_nodes.load(domain, verifier))
     on_event = None
     if config.log.events:
         events = EventLog(directory.logs / "events.jsonl")
@@ -450,30 +466,34 @@ def _open_ports(
     journal = FilePoolJournal(config.directory / POOL_FILE)
     stack.callback(journal.close)
     ports = DriverPorts(
-        *(SystemClock(), lanes, store, safety, executor, mesh),
-        *(key, verifier, on_event, journal, mesh.book, kept),
-        on_settings=mesh.slots.use_settings,
+        *(SystemClock(), workers, store, safety, executor, mesh),
+        *(key, verifier, on_event, journal, mesh.address_book, known_nodes),
+        on_settings=mesh.slots.apply_settings,
         on_wasted=mesh.on_wasted,
     )
     kept_blocks = config.storage.keep_blocks
-    return ports, mesh, Maintenance(genesis, store, index, executor, lanes, kept_blocks)
+    return (
+        ports,
+        mesh,
+        Maintenance(genesis, store, index, executor, workers, kept_blocks),
+    )
 
 
-async def _log_warnings(chain: NodeChain, disk: DiskSpace, folder: Path) -> None:
+async def _log_warnings(chain: NodeChain, disk: DiskSpaceMonitor, folder: Path) -> None:
     """Log stalls, faults and low disk space periodically, until cancelled."""
-    starts, stalls, others = StartWatch(), StallWatch(), TroubleWatch()
+    starts, stalls, others = CountdownMonitor(), StallMonitor(), ProblemMonitor()
     while True:
         status = cast("Status", chain.status())
-        if said := starts.sentence(status):
-            log.info(said)
+        if warning := starts.next_message(status):
+            log.info(warning)
         sentences = [
-            disk.sentence(),
-            stalls.sentence(status),
-            *others.sentences(status),
+            disk.next_message(),
+            stalls.next_message(status),
+            *others.next_messages(status),
         ]
         for sentence in filter(None, sentences):
             log.warning(sentence)
-        give_to_owner(folder)
+        chown_to_directory_owner(folder)
         await asyncio.sleep(STALL_POLL_S)
 
 
@@ -488,18 +508,18 @@ def state_settings(config: NodeConfig) -> StateSettings:
     )
 
 
-def _settings(config: NodeConfig) -> DriverSettings:
+def _driver_settings(config: NodeConfig) -> DriverSettings:
     """Return the main loop's settings, which hold the endpoint and public URL that this
     node announces to peers. Raises ConfigError.
     """
     endpoint, url = config.p2p.address, config.public.url
-    if not is_location(RecordKind.PUBLIC, url):
+    if not is_valid_location(RecordKind.PUBLIC, url):
         raise ConfigError(
             f"[public] url is '{url}': expected a URL such as https://anna.example"
         )
     if endpoint == AUTO:
         endpoint = ""
-    if not is_location(RecordKind.PEERS, endpoint):
+    if not is_valid_location(RecordKind.PEERS, endpoint):
         log.warning(
             "[p2p] address is not of the form HOST:PORT, so it is not announced"
         )
@@ -511,11 +531,11 @@ def _settings(config: NodeConfig) -> DriverSettings:
     )
 
 
-def _is_free(genesis: Genesis) -> bool:
+def _has_zero_base_fee(genesis: Genesis) -> bool:
     return genesis.consensus.zero_base_fee
 
 
-def _limits(config: NodeConfig, genesis: Genesis) -> PoolLimits:
+def _pool_limits(config: NodeConfig, genesis: Genesis) -> PoolLimits:
     return PoolLimits(
         transactions=config.txpool.max_transactions,
         bytes=config.txpool.max_bytes,
@@ -527,12 +547,12 @@ def _limits(config: NodeConfig, genesis: Genesis) -> PoolLimits:
     )
 
 
-def _collector(
+def _metrics_collector(
     chain: NodeChain, driver: Driver, rpc: RpcService, mesh: Mesh
 ) -> NodeCollector:
     def counters() -> Counters:
         return {
-            "rpc_requests": rpc.dispatcher.requests,
+            "rpc_requests": rpc.dispatcher.request_counts,
             "rpc_refusals": rpc.refusals,
             "pool_dropped": driver.status().pool_dropped,
             **driver.measures.counters(),
@@ -541,12 +561,12 @@ def _collector(
         }
 
     def status() -> dict[str, Any]:
-        found = cast("Status", chain.status())
+        chain_status = cast("Status", chain.status())
         return {
-            **found,
-            "faults": len(findings(found)),
-            "clock_offset_s": clock_offset_s(found),
-            "least_wait_ms": least_wait_ms(found),
+            **chain_status,
+            "faults": len(findings(chain_status)),
+            "clock_offset_s": clock_offset_s(chain_status),
+            "least_wait_ms": min_network_latency_ms(chain_status),
         }
 
     return NodeCollector(status, counters, driver.measures.histograms)

@@ -17,21 +17,21 @@ from functools import partial
 
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.genesis import Genesis
-from chandlery.node.driver.ports import DiskFull, Lanes
+from chandlery.node.driver.ports import DiskFull, WorkerThreads
 from chandlery.node.execution.executor import Executor
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.storage.block_store import SqliteBlockStore
-from chandlery.node.storage.log_index import LogIndex, entries_of
-from chandlery.node.storage.preimages import preimages_in
+from chandlery.node.storage.log_index import LogIndex, index_entries
+from chandlery.node.storage.preimages import extract_preimages
 from chandlery.node.storage.system import ThreadOffload
 
 log = logging.getLogger("chandlery")
 
-INTERVAL_S = 5.0
+INDEX_INTERVAL_S = 5.0
 """Interval between updates of the event log index. Updates are batched because each
 write touches pages all over the index.
 """
-PROGRESS_S = 10.0
+PROGRESS_INTERVAL_S = 10.0
 PRUNE_STEP_BLOCKS = 256
 PRUNE_STEP_TRANSACTIONS = 2_000
 """Approximate maximum numbers of blocks and transactions that one pruning step deletes.
@@ -40,7 +40,7 @@ Steps are kept short, because a new block cannot be written while a step is runn
 
 
 @dataclass(slots=True)
-class _Expired:
+class _PruneBatch:
     """The old blocks and index entries that one pruning step deletes. All of them lie
     below the block height `end`. The `preimages` that the blocks logged are kept.
     """
@@ -62,11 +62,13 @@ class Maintenance:
     store: SqliteBlockStore
     index: LogIndex
     executor: Executor
-    lanes: Lanes
+    workers: WorkerThreads
     keep_blocks: int
 
     @contextlib.asynccontextmanager
-    async def running(self, fail: Callable[[Exception], None]) -> AsyncIterator[None]:
+    async def run_in_background(
+        self, fail: Callable[[Exception], None]
+    ) -> AsyncIterator[None]:
         """Run indexing and pruning in the background while the context is active.
 
         `fail` is called with any fatal error, and stops the node. When the context
@@ -79,8 +81,8 @@ class Maintenance:
         finally:
             task.cancel()
             await asyncio.wait([task])
-            for lane in (thread, self.lanes.disk, self.lanes.background):
-                await lane(lambda: None)
+            for worker in (thread, self.workers.disk, self.workers.background):
+                await worker(lambda: None)
             thread.close()
 
     async def _run(
@@ -95,12 +97,12 @@ class Maintenance:
             except Exception as error:
                 fail(error)
                 return
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(INDEX_INTERVAL_S)
 
     async def _index(self, thread: ThreadOffload) -> None:
         reported_s = time.monotonic()
-        while await thread(self.index.extend):
-            if time.monotonic() - reported_s > PROGRESS_S:
+        while await thread(self.index.index_next_batch):
+            if time.monotonic() - reported_s > PROGRESS_INTERVAL_S:
                 reported_s = time.monotonic()
                 log.info("the log index has reached block %d", self.index.height)
 
@@ -111,22 +113,22 @@ class Maintenance:
         are always kept, because a restart must execute them again. They do not count
         towards `keep_blocks`.
         """
-        store, lanes = self.store, self.lanes
+        store, workers = self.store, self.workers
         oldest = store.oldest
         if self.keep_blocks:
             durable, _ = await thread(lambda: self.executor.head)
             newest = min(durable, store.indexed_height())
             oldest = max(oldest, newest - self.keep_blocks + 1)
         while store.deleted_below < oldest:
-            expired = await thread(partial(self._expired, oldest))
-            await lanes.disk(partial(store.add_preimages, expired.preimages))
+            expired = await thread(partial(self._next_prune_batch, oldest))
+            await workers.disk(partial(store.add_preimages, expired.preimages))
             if expired.end > store.oldest:
-                await lanes.disk(partial(store.set_oldest, expired.end))
+                await workers.disk(partial(store.set_oldest, expired.end))
             await thread(partial(self.index.remove, expired.log_entries))
-            await lanes.background(partial(store.unindex, expired.transactions))
-            await lanes.disk(partial(store.delete, expired.heights, expired.end))
+            await workers.background(partial(store.unindex, expired.transactions))
+            await workers.disk(partial(store.delete, expired.heights, expired.end))
 
-    def _expired(self, oldest: int) -> _Expired:
+    def _next_prune_batch(self, oldest: int) -> _PruneBatch:
         """Return the next batch of blocks and index entries to delete below `oldest`.
 
         Block 1 is never deleted, because stored headers are compressed relative to its
@@ -134,19 +136,19 @@ class Maintenance:
         proofs need them.
         """
         store = self.store
-        expired = _Expired(store.deleted_below)
+        expired = _PruneBatch(store.deleted_below)
         needed = {1, *(record.height for record in self.genesis.continued)}
         parent = store.header_up_to(expired.end - 1) or self.genesis.header
         end = min(oldest, expired.end + PRUNE_STEP_BLOCKS)
         while expired.end < end and len(expired.transactions) < PRUNE_STEP_TRANSACTIONS:
             height = expired.end
             expired.end += 1
-            if stored := store.at(height):
+            if stored := store.block_at(height):
                 block = Block.decode(stored.block)
                 expired.transactions += block.transaction_hashes()
                 receipts = store.receipts(height) or ()
-                expired.log_entries += entries_of(height, receipts)
-                expired.preimages += preimages_in(receipts)
+                expired.log_entries += index_entries(height, receipts)
+                expired.preimages += extract_preimages(receipts)
                 is_change = block.header.extra_data != parent.extra_data
                 if not is_change and height not in needed:
                     expired.heights.append(height)

@@ -11,16 +11,16 @@ import socket
 from collections.abc import Callable, Iterable
 from ipaddress import ip_address
 
-from chandlery.common.endpoints import place_of
+from chandlery.common.endpoints import format_host_port
 from chandlery.node.app.status_types import (
     PeerStatus,
     Status,
 )
 from chandlery.node.config import AUTO, P2pConfig
-from chandlery.node.gossip.records import is_near
+from chandlery.node.gossip.records import is_local_host
 
-LONGEST_S = 60.0
-LOOK_S = 1.0
+MAX_ADDRESS_WAIT_S = 60.0
+POLL_INTERVAL_S = 1.0
 
 log = logging.getLogger("chandlery")
 
@@ -34,7 +34,7 @@ class AddressMissing(Exception):
 
 
 async def wait_for_addresses(
-    hosts: Iterable[str], longest_s: float = LONGEST_S
+    hosts: Iterable[str], longest_s: float = MAX_ADDRESS_WAIT_S
 ) -> None:
     """Wait until this machine has all the IP addresses on which the node should listen.
     Raises AddressMissing after `longest_s`.
@@ -45,31 +45,31 @@ async def wait_for_addresses(
     loop = asyncio.get_running_loop()
     end_s = loop.time() + longest_s
     for host in dict.fromkeys(hosts):
-        is_told = False
-        while not is_own(host):
+        is_logged = False
+        while not is_local_address(host):
             if loop.time() >= end_s:
                 raise AddressMissing(
                     f"{host} is not an address of this machine: correct `host` in "
                     "node.toml (0.0.0.0 means all addresses), or start the node once "
                     "the address exists"
                 )
-            if not is_told:
+            if not is_logged:
                 log.warning("waiting until this machine has the address %s", host)
-                is_told = True
-            await asyncio.sleep(LOOK_S)
+                is_logged = True
+            await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def is_own(host: str) -> bool:
+def is_local_address(host: str) -> bool:
     """Return whether a host resolves to an address of this machine.
 
     The test is to bind a socket to the address. Only the error EADDRNOTAVAIL counts as
     evidence that the address is not local.
     """
     try:
-        found = socket.getaddrinfo(host or None, 0, type=socket.SOCK_STREAM)
+        addrinfos = socket.getaddrinfo(host or None, 0, type=socket.SOCK_STREAM)
     except OSError:
         return False  # The host name does not resolve. The failure may be temporary.
-    for family, kind, protocol, _, address in found:
+    for family, kind, protocol, _, address in addrinfos:
         try:
             with socket.socket(family, kind, protocol) as holder:
                 holder.bind(address)
@@ -81,7 +81,7 @@ def is_own(host: str) -> bool:
     return False
 
 
-PROBE_S = 3.0
+PROBE_TIMEOUT_S = 3.0
 
 
 def endpoint_finder(config: P2pConfig) -> Callable[[str], str]:
@@ -92,30 +92,37 @@ def endpoint_finder(config: P2pConfig) -> Callable[[str], str]:
     IP address is local-only or belongs to another device, such as a router.
     """
 
-    def found(seen: str) -> str:
-        is_wanted = config.address == AUTO and not is_near(seen) and _is_dialable(seen)
-        return place_of(seen, config.port) if is_wanted and is_own(seen) else ""
+    def find_endpoint(seen: str) -> str:
+        is_wanted = (
+            config.address == AUTO and not is_local_host(seen) and _is_dialable(seen)
+        )
+        return (
+            format_host_port(seen, config.port)
+            if is_wanted and is_local_address(seen)
+            else ""
+        )
 
-    return found
+    return find_endpoint
 
 
 def _is_dialable(ip: str) -> bool:
-    """Return whether an IP address can name a TCP server. `is_own` also accepts
-    multicast, broadcast and IPv6 link-local addresses, which a faulty peer may report.
+    """Return whether an IP address can name a TCP server. `is_local_address` also
+    accepts multicast, broadcast and IPv6 link-local addresses, which a faulty peer may
+    report.
     """
     address = ip_address(ip)
     needs_scope = address.version == 6 and address.is_link_local
     return not (address.is_multicast or needs_scope or ip == "255.255.255.255")
 
 
-def hindrance(status: Status) -> str:
+def unreachable_reason(status: Status) -> str:
     """Return a message that explains why other machines cannot dial this node, and how
     to fix that.
 
     Return "" if the node announces an endpoint, if all its peers are on the same
     machine, or if the node's release is too old to report its endpoint.
     """
-    if status.get("endpoint") != "" or not _far_peers(status):
+    if status.get("endpoint") != "" or not _remote_peers(status):
         return ""
     return (
         "no other machine can dial this node, so the chain can stop when the nodes "
@@ -126,7 +133,7 @@ def hindrance(status: Status) -> str:
     )
 
 
-def reaches_itself(status: Status) -> bool:
+def is_reachable(status: Status) -> bool:
     """Return whether other machines appear able to connect to this node.
 
     An inbound connection from another machine counts as proof. Otherwise this function
@@ -134,22 +141,24 @@ def reaches_itself(status: Status) -> bool:
     a router without NAT hairpinning.
     """
     endpoint = str(status.get("endpoint") or "").partition(" ")[0]
-    if not endpoint or any(peer["inbound"] for peer in _far_peers(status)):
+    if not endpoint or any(peer["inbound"] for peer in _remote_peers(status)):
         return True
     host, _, port = endpoint.rpartition(":")
     try:
-        socket.create_connection((host.strip("[]"), int(port)), PROBE_S).close()
+        socket.create_connection((host.strip("[]"), int(port)), PROBE_TIMEOUT_S).close()
     except OSError:
         return False
     return True
 
 
-def _far_peers(status: Status) -> list[PeerStatus]:
+def _remote_peers(status: Status) -> list[PeerStatus]:
     """Return the peers on other machines."""
-    return [peer for peer in status.get("peers", ()) if not is_near(_host(peer))]
+    return [
+        peer for peer in status.get("peers", ()) if not is_local_host(_peer_host(peer))
+    ]
 
 
-def _host(peer: PeerStatus) -> str:
+def _peer_host(peer: PeerStatus) -> str:
     """Return a peer's host. The endpoint of an inbound peer has no port."""
     endpoint = str(peer.get("endpoint") or "localhost")
     return endpoint if peer.get("inbound") else endpoint.rpartition(":")[0]

@@ -8,7 +8,7 @@ state must match the state root in the last header. A restore adds to what the n
 `node.app.salvage` finds the blocks and the state that the node keeps.
 
 Everything is built in a separate folder. The node's files are untouched until
-`StateDirectory.adopt` commits the restore with one rename.
+`StateDirectory.install_restored_data` commits the restore with one rename.
 """
 
 import secrets
@@ -19,7 +19,7 @@ from pathlib import Path
 
 from chandlery.node.app.chain_verifier import ChainVerifier as ChainVerifier
 from chandlery.node.app.salvage import (
-    DISCARD,
+    DISCARD_HINT,
     RestoreRefused,
     intact_state_height,
     salvage_blocks,
@@ -27,15 +27,19 @@ from chandlery.node.app.salvage import (
 from chandlery.node.app.salvage import MAX_HEIGHT as MAX_HEIGHT
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.config import ExecutorConfig, NodeConfig
-from chandlery.node.execution.chunks import ANCESTORS, ChunkInvalid
-from chandlery.node.execution.select import choose, open_importer
+from chandlery.node.execution.chunks import ANCESTOR_HASH_COUNT, ChunkInvalid
+from chandlery.node.execution.select import choose_executor, open_importer
 from chandlery.node.storage.block_export import export_blocks
 from chandlery.node.storage.block_store import (
     BLOCKS_FILE,
     IDENTITY_BYTES,
     SqliteBlockStore,
 )
-from chandlery.node.storage.directory import StateDirectory, staging_folder, unstage
+from chandlery.node.storage.directory import (
+    StateDirectory,
+    delete_staged,
+    staging_folder,
+)
 from chandlery.node.storage.snapshot_file import (
     Manifest,
     PreimagePart,
@@ -75,7 +79,7 @@ class StagedSnapshot:
         then lack recent signatures. Raises DirectoryInUse, RestoreRefused and
         StorageFailed.
         """
-        with closing(StateDirectory.open(self.directory)) as opened:
+        with closing(StateDirectory.open(self.directory)) as state_dir:
             plan = self.prepare()
             if not distrust_log:
                 with (
@@ -83,7 +87,7 @@ class StagedSnapshot:
                     closing(SqliteBlockStore(self.directory / "blocks")) as old,
                 ):
                     store.set_identity(old.identity)
-            opened.adopt(self.folder, distrust_log)
+            state_dir.install_restored_data(self.folder, distrust_log)
         return plan.height
 
     def prepare(
@@ -95,8 +99,8 @@ class StagedSnapshot:
         """Combine the staged data with the node's own, unless `discard` is set. The
         node's state is considered only if `config` is given.
 
-        Call this once, with the node's directory locked, before `StateDirectory.adopt`.
-        Raises RestoreRefused and StorageFailed.
+        Call this once, with the node's directory locked, before
+        `StateDirectory.install_restored_data`. Raises RestoreRefused and StorageFailed.
         """
         with closing(SqliteBlockStore(self.folder / "blocks")) as store:
             changes = [
@@ -105,8 +109,8 @@ class StagedSnapshot:
             if discard:
                 changes.append("the node's own blocks and state are discarded")
             else:
-                own = self.directory / "blocks"
-                changes += salvage_blocks(own, store, self.verifier, progress)
+                blocks_dir = self.directory / "blocks"
+                changes += salvage_blocks(blocks_dir, store, self.verifier, progress)
                 changes.append(self._choose_state(store, config, progress))
             if config and config.storage.keep_blocks:
                 store.delete([], deleted_below=1)  # Pruning must revisit old heights.
@@ -130,20 +134,21 @@ class StagedSnapshot:
         height, scratch = self.manifest.height, self.folder / "state" / "check"
         if config is not None:
             lowest = max(store.oldest, 1 if config.storage.archive else height + 1)
-            own = intact_state_height(
+            local_height = intact_state_height(
                 config, self.genesis, store, lowest, scratch, progress
             )
-            if own is not None:
-                unstage(self.folder, "state")
+            if local_height is not None:
+                delete_staged(self.folder, "state")
                 return (
-                    f"the node keeps its own state, which is intact at block {own}, "
-                    "and executes any later blocks when it starts"
+                    "the node keeps its own state, which is intact at block "
+                    f"{local_height}, and executes any later blocks when it starts"
                 )
         if height + 1 < store.oldest:
             raise RestoreRefused(
                 f"the snapshot is too old: it ends at block {height}, and the node has "
                 f"later blocks, but lacks block {store.oldest - 1} and a usable state. "
-                f"Restore a snapshot of block {store.oldest - 1} or later. {DISCARD}"
+                f"Restore a snapshot of block {store.oldest - 1} or later. "
+                f"{DISCARD_HINT}"
             )
         choice = (
             f"the state comes from the snapshot, and has no history before {height}"
@@ -160,7 +165,7 @@ def has_blocks(directory: Path, genesis: Genesis) -> bool:
     if not (directory / "blocks" / BLOCKS_FILE).exists():
         return False
     with export_blocks(directory / "blocks", genesis) as blocks:
-        return any(blocks.between(1, 1))
+        return any(blocks.batches_in_range(1, 1))
 
 
 @contextmanager
@@ -207,7 +212,11 @@ def _import(
     verifier = ChainVerifier(genesis)
     identity = secrets.token_bytes(IDENTITY_BYTES)
     SqliteBlockStore.create(folder / "blocks", genesis.digest, identity)
-    kinds = {choose(kind) for kind in (executors.kind, executors.verify_with) if kind}
+    kinds = {
+        choose_executor(kind)
+        for kind in (executors.kind, executors.verify_with)
+        if kind
+    }
     with ExitStack() as stack:
         store = stack.enter_context(closing(SqliteBlockStore(folder / "blocks")))
         importers = [
@@ -222,10 +231,12 @@ def _import(
                 store.add_preimages(part.values)
             else:
                 store.append_verified(map(verifier.verify, part))
-            progress(f"verified {reader.percent} %")
+            progress(f"verified {reader.percent_read} %")
         head, manifest = verifier.head, reader.manifest
         is_named = (head.number, head.digest) == (manifest.height, manifest.digest)
-        if not is_named or len(verifier.digests) < min(ANCESTORS, head.number + 1):
+        if not is_named or len(verifier.digests) < min(
+            ANCESTOR_HASH_COUNT, head.number + 1
+        ):
             raise SnapshotInvalid(f"blocks up to {manifest.height} are missing")
         for importer in importers:
             if importer.finish(head, list(verifier.digests)) != head.state_root:

@@ -21,9 +21,18 @@ from chandlery.node.config import NodeConfig
 from chandlery.node.consensus import codec
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import DiskFull
-from chandlery.node.execution.chunks import CHUNK_LEAVES, START, Exportable, Importer
+from chandlery.node.execution.chunks import (
+    CHUNK_LEAVES,
+    START_CURSOR,
+    Exportable,
+    Importer,
+)
 from chandlery.node.execution.executor import Executor
-from chandlery.node.execution.select import choose, open_executor, open_importer
+from chandlery.node.execution.select import (
+    choose_executor,
+    open_executor,
+    open_importer,
+)
 from chandlery.node.storage.block_export import BlockExport, export_blocks
 from chandlery.node.storage.block_store import (
     BLOCKS_FILE,
@@ -37,9 +46,13 @@ log = logging.getLogger("chandlery")
 MAX_HEIGHT = 2**63 - 1
 MAX_UNREADABLE_HEIGHTS = 20_000
 """The search for intact blocks ends after this many consecutive unreadable heights."""
-FULL_DISK_WORDS = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT), "disk is full")
+DISK_FULL_MESSAGES = (
+    os.strerror(errno.ENOSPC),
+    os.strerror(errno.EDQUOT),
+    "disk is full",
+)
 """The executors report a full disk only in the text of their errors."""
-DISCARD = "To give up the node's own blocks instead, add --discard"
+DISCARD_HINT = "To give up the node's own blocks instead, add --discard"
 
 
 class RestoreRefused(Exception):
@@ -61,32 +74,32 @@ def salvage_blocks(
     path = folder / BLOCKS_FILE
     if not path.is_file() or not path.stat().st_size:
         return ["the node has no blocks of its own"]
-    salvage = _Salvage(store, progress)
+    salvage = _BlockSalvager(store, progress)
     with (
-        salvage.noting("its block store"),
-        export_blocks(folder, verifier.genesis) as own,
+        salvage.record_damage("its block store"),
+        export_blocks(folder, verifier.genesis) as local_blocks,
     ):
-        if own.genesis_hash != verifier.genesis.digest:
-            raise RestoreRefused(f"{folder} belongs to another chain. {DISCARD}")
-        salvage.copy_blocks(own, verifier)
-        salvage.copy_other_records(own)
-    changes = [f"the node keeps {salvage.kept} blocks that the snapshot lacks"]
+        if local_blocks.genesis_hash != verifier.genesis.digest:
+            raise RestoreRefused(f"{folder} belongs to another chain. {DISCARD_HINT}")
+        salvage.copy_blocks(local_blocks, verifier)
+        salvage.copy_other_records(local_blocks)
+    changes = [f"the node keeps {salvage.copied_count} blocks that the snapshot lacks"]
     if salvage.damaged:
         changes.append(f"damaged, and not kept: {', '.join(salvage.damaged)}")
     return changes
 
 
 @dataclass(slots=True)
-class _Salvage:
+class _BlockSalvager:
     """Copies what is intact in a block store, and lists what is not."""
 
     store: SqliteBlockStore
     progress: Callable[[str], None]
-    kept: int = 0
+    copied_count: int = 0
     damaged: list[str] = field(default_factory=list)
 
     @contextmanager
-    def noting(self, what: str) -> Iterator[None]:
+    def record_damage(self, what: str) -> Iterator[None]:
         """Record damage to `what`, and continue after the `with` statement."""
         try:
             yield
@@ -95,38 +108,40 @@ class _Salvage:
 
     def copy_blocks(self, own: BlockExport, verifier: ChainVerifier) -> None:
         """Fill the snapshot's gaps, and add the blocks after the snapshot."""
-        with self.noting("the last block that the snapshot has too"):
-            if shared := own.at(min(own.newest(), verifier.head.number)):
+        with self.record_damage("the last block that the snapshot has too"):
+            if shared := own.block_at(min(own.newest_height(), verifier.head.number)):
                 self._validate_same_history(shared)
         gaps = [*verifier.gaps, (verifier.branch(), MAX_HEIGHT)]
         self.store.insert_verified(
-            final for start, end in gaps for final in self._intact(own, start, end)
+            final
+            for start, end in gaps
+            for final in self._intact_blocks(own, start, end)
         )
 
     def copy_other_records(self, own: BlockExport) -> None:
         """Copy prepared blocks, evidence of double signing and preimages."""
         store, head = self.store, self.store.head()
-        with self.noting("its prepared blocks"):
-            for height, digest, block in own.bodies():
+        with self.record_damage("its prepared blocks"):
+            for height, digest, block in own.prepared_bodies():
                 if head is None or height > head.height:
                     store.put_body(height, digest, block)
-        with self.noting("its evidence of double signing"):
+        with self.record_damage("its evidence of double signing"):
             for evidence in own.evidence():
                 store.put_evidence(codec.decode_evidence(evidence))
-        with self.noting("some logged data of pruned blocks"):
+        with self.record_damage("some logged data of pruned blocks"):
             for preimages in own.preimages(below=store.oldest):
                 store.add_preimages(preimages)
 
-    def _intact(
-        self, own: BlockExport, verifier: ChainVerifier, end: int
+    def _intact_blocks(
+        self, local_blocks: BlockExport, verifier: ChainVerifier, end: int
     ) -> Iterator[FinalBlock]:
         """Yield the valid blocks after the verifier's head and below `end`."""
         height = readable = start = verifier.head.number
         first_damaged = 0
         while (height := height + 1) < min(end, readable + MAX_UNREADABLE_HEIGHTS):
             try:
-                height = readable = own.first_height(height) or end
-                if height >= end or (record := own.at(height)) is None:
+                height = readable = local_blocks.first_height(height) or end
+                if height >= end or (record := local_blocks.block_at(height)) is None:
                     break
                 if height in (start + 1, end - 1):
                     self._validate_same_history(record)
@@ -134,7 +149,7 @@ class _Salvage:
             except (FileDamaged, SnapshotInvalid, ValueError):
                 first_damaged = first_damaged or height
                 continue
-            self.kept += 1
+            self.copied_count += 1
             self.progress(f"verified the node's own block {height:,}")
             yield final
         if first_damaged:
@@ -147,17 +162,18 @@ class _Salvage:
         header = Block.decode(record.block).header
         if CommitCertificate.decode(record.certificate).digest != header.digest:
             raise ValueError("the block is damaged")
-        parent, same, child = (
+        parent, same_height, child = (
             self.store.header_at(header.number + n) for n in (-1, 0, 1)
         )
         if (
             (parent and parent.digest != header.parent_hash)
-            or (same and same.digest != header.digest)
+            or (same_height and same_height.digest != header.digest)
             or (child and child.parent_hash != header.digest)
         ):
             raise RestoreRefused(
                 f"the node's block {header.number} conflicts with the snapshot, so one "
-                f"of them is from before a rollback. Use another snapshot. {DISCARD}"
+                "of them is from before a rollback. Use another snapshot. "
+                f"{DISCARD_HINT}"
             )
 
 
@@ -175,11 +191,13 @@ def intact_state_height(
     """
     folder, heights = config.directory / "state", []
     for kind in filter(None, (config.executor.kind, config.executor.verify_with)):
-        if not (folder / choose(kind)).exists():
+        if not (folder / choose_executor(kind)).exists():
             return None
         try:
-            opened = open_executor(kind, folder, genesis, "", state_settings(config))
-            with closing(opened) as executor:
+            trial_executor = open_executor(
+                kind, folder, genesis, "", state_settings(config)
+            )
+            with closing(trial_executor) as executor:
                 height, digest = executor.head
                 header = store.header_at(height)
                 if height < lowest or header is None or header.digest != digest:
@@ -189,7 +207,7 @@ def intact_state_height(
         except (KeyboardInterrupt, SystemExit, MemoryError):
             raise
         except BaseException as error:  # A corrupt page can even cause a Rust panic.
-            if any(words in str(error) for words in FULL_DISK_WORDS):
+            if any(words in str(error) for words in DISK_FULL_MESSAGES):
                 raise DiskFull(
                     f"the disk of {folder} is too full to verify the node's own state: "
                     "free some space, and run the command again"
@@ -211,7 +229,7 @@ def _validate_root(
     """Recompute the state root from every account. Raises ValueError if it is wrong."""
     view = executor.view(header.digest)
     assert isinstance(view, Exportable)
-    cursor: bytes | None = START
+    cursor: bytes | None = START_CURSOR
     while cursor is not None:
         accounts, codes, cursor = view.export(cursor, CHUNK_LEAVES)
         importer.add(accounts, codes)

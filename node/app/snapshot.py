@@ -14,17 +14,17 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from chandlery.common.commands import CommandError, Exit
-from chandlery.common.endpoints import url_here
-from chandlery.common.jsonrpc import RpcAnswerError, call
+from chandlery.common.commands import CommandError, ExitCode
+from chandlery.common.endpoints import local_url
+from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.node.app.main import open_state, state_settings
 from chandlery.node.chain.genesis import Genesis, load_genesis
 from chandlery.node.config import NodeConfig
 from chandlery.node.driver.recovery import check_replayable
 from chandlery.node.execution.chunks import (
-    ANCESTORS,
+    ANCESTOR_HASH_COUNT,
     CHUNK_LEAVES,
-    START,
+    START_CURSOR,
     Chunk,
     Exportable,
 )
@@ -35,14 +35,14 @@ from chandlery.node.storage.block_store import SqliteBlockStore
 from chandlery.node.storage.directory import DirectoryInUse, StateDirectory
 from chandlery.node.storage.snapshot_file import (
     Manifest,
-    Part,
     PreimagePart,
+    SnapshotPart,
     StatePart,
     write_snapshot,
 )
 
 TIMEOUT_S = 60.0
-ATTEMPTS = 30
+MAX_ATTEMPTS = 30
 RETRY_S = 1.0
 """Delay before retrying a request that the running node refused because it was
 overloaded.
@@ -78,36 +78,36 @@ def take_snapshot(
                 closing(StateDirectory.open(config.directory))
             )
         except DirectoryInUse:
-            manifest, read = _state_of_running(config, genesis, endpoint)
+            manifest, read = _running_node_state(config, genesis, endpoint)
         else:
-            manifest, read = _state_of_stopped(stack, directory, config, genesis)
+            manifest, read = _stopped_node_state(stack, directory, config, genesis)
         if not manifest.height:
-            raise CommandError("the node has no blocks yet", Exit.CHECK_FAILED)
+            raise CommandError("the node has no blocks yet", ExitCode.CHECK_FAILED)
         log = stack.enter_context(export_blocks(config.directory / "blocks", genesis))
-        if not log.has(manifest.height, manifest.digest):
+        if not log.has_block(manifest.height, manifest.digest):
             raise CommandError(
                 f"the node that answered does not belong to {config.directory}: name "
                 "its JSON-RPC address with --rpc"
             )
-        count = max(blocks or manifest.height, ANCESTORS)
+        count = max(blocks or manifest.height, ANCESTOR_HASH_COUNT)
         first = max(log.oldest, manifest.height - count + 1)
-        if first > max(1, manifest.height - ANCESTORS + 1):
+        if first > max(1, manifest.height - ANCESTOR_HASH_COUNT + 1):
             raise CommandError("the node has just pruned needed blocks; try again")
         heights = range(first, manifest.height + 1)
         # A full backup also has the blocks that a restore kept below a gap.
         start = first if blocks else 1
         parts = stack.enter_context(
-            closing(_parts(read, log, start, heights, progress))
+            closing(_snapshot_parts(read, log, start, heights, progress))
         )
         manifest = replace(manifest, files=files)
         write_snapshot(path, manifest, parts, is_secret)
     return manifest, first
 
 
-def _parts(
+def _snapshot_parts(
     read: ReadChunk, log: BlockExport, start: int, heights: range, progress: Progress
-) -> Generator[Part, None, None]:
-    cursor: bytes | None = START
+) -> Generator[SnapshotPart, None, None]:
+    cursor: bytes | None = START_CURSOR
     size = 0
     while cursor is not None:
         accounts, codes, cursor = read(cursor)
@@ -122,7 +122,7 @@ def _parts(
     yield from map(PreimagePart, log.preimages(below=heights[0]))
 
 
-def _state_of_stopped(
+def _stopped_node_state(
     stack: ExitStack, directory: StateDirectory, config: NodeConfig, genesis: Genesis
 ) -> tuple[Manifest, ReadChunk]:
     """Open a stopped node's state for export. First execute any stored blocks that the
@@ -135,7 +135,7 @@ def _state_of_stopped(
     stack.callback(executor.close)
     height, digest = executor.head
     check_replayable(store, height)
-    while stored := store.at(height + 1):
+    while stored := store.block_at(height + 1):
         executor.execute(stored.block)
         executor.commit(stored.digest)
         height, digest = stored.height, stored.digest
@@ -146,10 +146,10 @@ def _state_of_stopped(
     )
 
 
-def _state_of_running(
+def _running_node_state(
     config: NodeConfig, genesis: Genesis, endpoint: str | None
 ) -> tuple[Manifest, ReadChunk]:
-    url = endpoint or url_here(config.rpc.host, config.rpc.port)
+    url = endpoint or local_url(config.rpc.host, config.rpc.port)
     request = partial(_request, url, config.rpc.token or None)
     export = request("admin_beginStateExport")
 
@@ -168,8 +168,8 @@ def _request(url: str, token: str | None, method: str, *params: str) -> Any:
     while True:
         try:
             return call(url, method, *params, timeout_s=TIMEOUT_S, token=token)
-        except RpcAnswerError as error:
+        except RpcResponseError as error:
             attempts += 1
-            if error.code != LIMIT_EXCEEDED or attempts == ATTEMPTS:
+            if error.code != LIMIT_EXCEEDED or attempts == MAX_ATTEMPTS:
                 raise
         time.sleep(RETRY_S)

@@ -15,18 +15,18 @@ from chandlery.node.app.status_types import (
     Status,
     ValidatorStatus,
 )
-from chandlery.node.chain.changes import Change
+from chandlery.node.chain.changes import SettingsChange
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import Continuation, quorum
 from chandlery.node.consensus.engine import EngineStatus
 from chandlery.node.driver.driver import DriverStatus
 from chandlery.node.driver.ports import PeerInfo
 from chandlery.node.primitives.types import Address, hex_data
-from chandlery.node.transport.handshake import NEWEST_WIRE
+from chandlery.node.transport.handshake import LATEST_WIRE_VERSION
 from chandlery.node.transport.mesh import PeerDetails
 
 VERSION = version("chandlery")
-NOBODY = PeerDetails()
+NO_PEER_DETAILS = PeerDetails()
 OVERDUE_FACTOR = 3
 """An idle chain produces an empty block at a fixed interval. After this number of
 intervals without a block, the status reports the next block as overdue.
@@ -76,43 +76,45 @@ def status_json(
             "timestamp": status.timestamp,
             "ahead_s": None if wall_s is None else status.timestamp - wall_s,
         },
-        "continued": list(map(_continued, genesis.continued)),
+        "continued": list(map(_continuation_json, genesis.continued)),
         "starts_in_s": status.starts_in_s or None,
         "max_clock_drift_s": genesis.consensus.max_clock_drift_s,
-        "settings": Change.of(status.consensus, status.height + 1).to_json(),
+        "settings": SettingsChange.from_consensus(
+            status.consensus, status.height + 1
+        ).to_json(),
         "next_settings": status.next_change.to_json() if status.next_change else None,
-        "consensus": _consensus(engine, status, now_ms),
+        "consensus": _consensus_json(engine, status, now_ms),
         "quorum": engine.quorum if engine else quorum(len(status.validators)),
-        "validators": _validators(engine, status, own, peers),
-        "peers": [_peer(peer, peers) for peer in status.peers],
+        "validators": _validators_json(engine, status, own, peers),
+        "peers": [_peer_json(peer, peers) for peer in status.peers],
         "unreachable": {
             hex_data(address): known.unreachable
             for address, known in peers.items()
             if known.unreachable
         },
-        "syncing": _syncing(status),
+        "syncing": _syncing_json(status),
         "needs_snapshot": status.needs_snapshot,
         "ready": status.is_at_head and not is_overdue,
         "pool": {"executable": status.pool_executable, "gapped": status.pool_gapped},
         "disk_full": status.disk_full,
         "dropped_events": status.dropped_events,
         "evidence": status.evidence,
-        "foreign_signature_age_s": _seconds(status.foreign_signature_age_ms),
+        "foreign_signature_age_s": _to_seconds(status.foreign_signature_age_ms),
     }
 
 
-def _peer(peer: PeerInfo, details: Mapping[Address, PeerDetails]) -> PeerStatus:
+def _peer_json(peer: PeerInfo, details: Mapping[Address, PeerDetails]) -> PeerStatus:
     return {
         "address": hex_data(peer.address),
         "endpoint": peer.endpoint,
         "inbound": peer.inbound,
         "height": peer.height,
         "oldest": peer.oldest,
-        "version": details.get(peer.address, NOBODY).version,
+        "version": details.get(peer.address, NO_PEER_DETAILS).version,
     }
 
 
-def _continued(record: Continuation) -> ContinuationStatus:
+def _continuation_json(record: Continuation) -> ContinuationStatus:
     return {
         "after": record.height,
         "without": list(map(hex_data, record.lost)),
@@ -120,17 +122,17 @@ def _continued(record: Continuation) -> ContinuationStatus:
     }
 
 
-def _role(status: DriverStatus, own: Address) -> Role:
-    if own in status.validators:
+def _role(status: DriverStatus, own_address: Address) -> Role:
+    if own_address in status.validators:
         return Role.VALIDATOR
     return Role.REMOVED if status.was_validator else Role.FOLLOWER
 
 
-def _seconds(age_ms: int | None) -> float | None:
+def _to_seconds(age_ms: int | None) -> float | None:
     return None if age_ms is None else age_ms / 1000
 
 
-def _consensus(
+def _consensus_json(
     engine: EngineStatus | None, status: DriverStatus, now_ms: int
 ) -> ConsensusStatus:
     if engine is None:
@@ -145,7 +147,7 @@ def _consensus(
             "proposer": None,
             "prepared_round": None,
             "next_timer_s": None,
-            "signing": _signing(None, status),
+            "signing": _signing_status(None, status),
             "can_sign": status.can_sign,
         }
     deadline = engine.next_timer_ms
@@ -156,12 +158,12 @@ def _consensus(
         "proposer": hex_data(engine.proposer),
         "prepared_round": engine.prepared_round,
         "next_timer_s": None if deadline is None else (deadline - now_ms) / 1000,
-        "signing": _signing(engine, status),
+        "signing": _signing_status(engine, status),
         "can_sign": status.can_sign,
     }
 
 
-def _signing(engine: EngineStatus | None, status: DriverStatus) -> str:
+def _signing_status(engine: EngineStatus | None, status: DriverStatus) -> str:
     """Return the status field `signing`: "yes" if the node signs consensus messages,
     and otherwise the reason why it does not (or just "observer").
     """
@@ -181,38 +183,38 @@ def _signing(engine: EngineStatus | None, status: DriverStatus) -> str:
     return "yes" if engine.may_sign else engine.refusal or "observer"
 
 
-def _validators(
+def _validators_json(
     engine: EngineStatus | None,
     status: DriverStatus,
-    own: Address,
+    own_address: Address,
     peer_details: Mapping[Address, PeerDetails],
 ) -> list[ValidatorStatus]:
     wires = {peer.address: peer.wire_version for peer in status.peers}
-    wires[own] = NEWEST_WIRE
+    wires[own_address] = LATEST_WIRE_VERSION
     members = engine.validators if engine else status.validators
-    heard = _heard(engine) if engine else {}
+    last_heard = _received_message_kinds(engine) if engine else {}
     present = engine.present if engine else ()
     silent = (*status.participation.silent, *status.lost_logs)
     rows: list[ValidatorStatus] = []
     for member in members:
         height, age_ms = status.participation.last_signed.get(member, (None, None))
-        peer = peer_details.get(member, NOBODY)
+        peer = peer_details.get(member, NO_PEER_DETAILS)
         rows.append(
             {
                 "address": hex_data(member),
-                "self": member == own,
+                "self": member == own_address,
                 "connected": member in wires,
-                "present": member == own or member in present,
-                "heard": heard.get(member, []),
+                "present": member == own_address or member in present,
+                "heard": last_heard.get(member, []),
                 "signs": member not in silent,
                 "signed_height": height,
-                "signed_age_s": _seconds(age_ms),
+                "signed_age_s": _to_seconds(age_ms),
                 "has_log": member not in status.lost_logs
-                and (member != own or status.can_sign),
-                "version": VERSION if member == own else peer.version,
+                and (member != own_address or status.can_sign),
+                "version": VERSION if member == own_address else peer.version,
                 "wire_version": wires.get(member),
-                "clock_ahead_s": 0.0 if member == own else peer.clock_ahead_s,
-                "round_trip_ms": 0 if member == own else peer.round_trip_ms,
+                "clock_ahead_s": 0.0 if member == own_address else peer.clock_ahead_s,
+                "round_trip_ms": 0 if member == own_address else peer.round_trip_ms,
                 "round_trips_ms": {
                     hex_data(other): ms for other, ms in peer.round_trips_ms.items()
                 },
@@ -222,7 +224,7 @@ def _validators(
     return rows
 
 
-def _heard(engine: EngineStatus) -> dict[Address, list[str]]:
+def _received_message_kinds(engine: EngineStatus) -> dict[Address, list[str]]:
     """Return the kinds of messages received from each validator in this round."""
     answer: dict[Address, list[str]] = {}
     for kind, members in (
@@ -235,7 +237,7 @@ def _heard(engine: EngineStatus) -> dict[Address, list[str]]:
     return answer
 
 
-def _syncing(status: DriverStatus) -> dict[str, str] | None:
+def _syncing_json(status: DriverStatus) -> dict[str, str] | None:
     if not status.is_syncing:
         return None
     return {

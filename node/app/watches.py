@@ -1,7 +1,7 @@
 """Decides which warnings a node logs, how often, and when it clears them.
 
-    StallWatch().sentence(status)      # while no blocks are produced
-    TroubleWatch().sentences(status)   # all other faults
+    StallMonitor().sentence(status)      # while no blocks are produced
+    ProblemMonitor().next_messages(status)   # all other faults
 
 Call them every few seconds with the result of qbft_status.
 """
@@ -15,37 +15,37 @@ from typing import Any
 
 from chandlery.node.app.diagnosis import (
     CATCHING_UP,
-    CERTIFICATE,
-    CLOCK,
-    DISK_FILLING,
-    LEFT_BEHIND,
-    MISSING,
+    CERTIFICATE_SUBJECT,
+    CLOCK_SUBJECT_PREFIX,
+    DISK_NEARLY_FULL,
+    MISSING_VALIDATOR_PREFIX,
     NEEDS_SNAPSHOT,
     NO_LINKS,
     NO_PEERS,
     NOT_DIALLABLE,
     NOT_SIGNING,
-    STALL,
-    START,
-    clocks_off,
+    NOT_STARTED_SUBJECT,
+    STALL_SUBJECT,
+    UPGRADE_NEEDED_PREFIX,
+    clock_skew_findings,
     findings,
-    is_taking_part,
-    remarks_by_subject,
-    shown,
+    format_bytes,
+    is_participating,
+    notices_by_subject,
 )
 from chandlery.node.app.status_types import (
     Status,
 )
 
-FIRST_S = 60.0
-LATEST_S = 3_600.0
+FIRST_REPEAT_S = 60.0
+MAX_REPEAT_S = 3_600.0
 POLLS_BEFORE_WARNING = 2
 """Number of consecutive status polls in which a problem must appear before it is logged
 as a warning.
 """
 
 
-class StallWatch:
+class StallMonitor:
     """Produces log messages about a chain that has stopped producing blocks.
 
     The first message comes when the stall begins. Reminders follow at growing
@@ -54,9 +54,9 @@ class StallWatch:
 
     def __init__(self) -> None:
         self._next_age_s = 0.0
-        self._stood_s = 0.0
+        self._stall_duration_s = 0.0
 
-    def sentence(self, status: Status) -> str | None:
+    def next_message(self, status: Status) -> str | None:
         """Return the message to log now, if any."""
         age_s = status["head"]["age_s"]
         if not status["head"]["overdue"]:
@@ -64,27 +64,33 @@ class StallWatch:
             # They do not show that the chain has resumed.
             if not status.get("ready", True):
                 return None
-            stood_s, self._stood_s, self._next_age_s = self._stood_s, 0.0, 0.0
-            return (
-                f"blocks are produced again, after {stood_s:.0f} s" if stood_s else None
+            stalled_s, self._stall_duration_s, self._next_age_s = (
+                self._stall_duration_s,
+                0.0,
+                0.0,
             )
-        self._stood_s = age_s
+            return (
+                f"blocks are produced again, after {stalled_s:.0f} s"
+                if stalled_s
+                else None
+            )
+        self._stall_duration_s = age_s
         if age_s < self._next_age_s:
             return None
-        self._next_age_s = age_s + min(max(age_s, FIRST_S), LATEST_S)
-        why = [f.sentence for f in findings(status) if f.subject != STALL]
-        why = why or [
+        self._next_age_s = age_s + min(max(age_s, FIRST_REPEAT_S), MAX_REPEAT_S)
+        reasons = [f.sentence for f in findings(status) if f.subject != STALL_SUBJECT]
+        reasons = reasons or [
             f"round {status['consensus']['round']}, all validators are responding"
         ]
-        return f"no block for {age_s:.0f} s: " + "; ".join(why)
+        return f"no block for {age_s:.0f} s: " + "; ".join(reasons)
 
 
-class TroubleWatch:
+class ProblemMonitor:
     """Produces log messages about persistent problems of a node.
 
     A warning is repeated at growing intervals, and a final message says that the
-    problem has ended. Two cases are left to other classes: `StallWatch` lists the
-    problems while the chain is stalled, and `DiskSpace` reports low disk space.
+    problem has ended. Two cases are left to other classes: `StallMonitor` lists the
+    problems while the chain is stalled, and `DiskSpaceMonitor` reports low disk space.
     """
 
     def __init__(self) -> None:
@@ -94,7 +100,7 @@ class TroubleWatch:
         known to be resolved.
         """
 
-    def sentences(self, status: Status) -> list[str]:
+    def next_messages(self, status: Status) -> list[str]:
         """Return the messages to log for this status poll.
 
         A problem is logged once it has lasted POLLS_BEFORE_WARNING polls, and again
@@ -102,22 +108,30 @@ class TroubleWatch:
         """
         if status["head"]["overdue"]:
             return []
-        faults, notes = dict(_faults(status)), dict(remarks_by_subject(status))
-        faults.pop("disk", None)  # Low disk space is logged by `DiskSpace` instead.
+        faults, notes = dict(_faults(status)), dict(notices_by_subject(status))
+        faults.pop(
+            "disk", None
+        )  # Low disk space is logged by `DiskSpaceMonitor` instead.
         # Do not log that this node is a non-validator; the operator configured it that
         # way.
         notes.pop("follower", None)
-        # The countdown to the genesis time is logged by `StartWatch` instead.
-        notes.pop(START, None)
+        # The countdown to the genesis time is logged by `CountdownMonitor` instead.
+        notes.pop(NOT_STARTED_SUBJECT, None)
         polls = {s: self._polls.get(s, 0) + 1 for s in (*faults, *notes)}
         self._polls = polls
-        ended = [s for s in self._warned if s not in faults and _is_over(s, status)]
-        for subject in ended:
+        resolved = [
+            s for s in self._warned if s not in faults and _is_resolved(s, status)
+        ]
+        for subject in resolved:
             del self._warned[subject]
-        due = {at: sentence for at, sentence in faults.items() if _is_due(polls[at])}
+        due = {
+            at: sentence
+            for at, sentence in faults.items()
+            if _is_warning_due(polls[at])
+        }
         self._warned |= dict.fromkeys(due)
         return [
-            *(f"no longer: {subject}" for subject in ended),
+            *(f"no longer: {subject}" for subject in resolved),
             *dict.fromkeys(due.values()),
             *(
                 sentence
@@ -133,31 +147,33 @@ def _faults(status: Status) -> Iterator[tuple[str, str]]:
     separately.
     """
     for subject, sentence in findings(status):
-        if subject.startswith(MISSING):
-            for address in subject.removeprefix(MISSING).split(", "):
-                yield MISSING + address, sentence
+        if subject.startswith(MISSING_VALIDATOR_PREFIX):
+            for address in subject.removeprefix(MISSING_VALIDATOR_PREFIX).split(", "):
+                yield MISSING_VALIDATOR_PREFIX + address, sentence
         else:
             yield subject, sentence
 
 
-def _is_over(subject: str, status: Status) -> bool:
+def _is_resolved(subject: str, status: Status) -> bool:
     """Return whether the status shows that the problem `subject` is really resolved.
 
     A problem can vanish from the diagnosis without being resolved. A worse problem may
     hide it, or this node may no longer be able to observe its cause.
     """
     others = [row for row in status["validators"] if not row.get("self")]
-    named = [row for row in others if row["address"] in subject]
-    if subject.startswith(MISSING):
-        return is_taking_part(subject.removeprefix(MISSING), status)
-    if subject.startswith(CLOCK):
-        unknown = [row for row in named or others if row.get("clock_ahead_s") is None]
-        is_seen = not unknown or (not named and len(unknown) < len(others))
-        return is_seen and not any(clocks_off(status))
+    subject_rows = [row for row in others if row["address"] in subject]
+    if subject.startswith(MISSING_VALIDATOR_PREFIX):
+        return is_participating(subject.removeprefix(MISSING_VALIDATOR_PREFIX), status)
+    if subject.startswith(CLOCK_SUBJECT_PREFIX):
+        unknown = [
+            row for row in subject_rows or others if row.get("clock_ahead_s") is None
+        ]
+        is_seen = not unknown or (not subject_rows and len(unknown) < len(others))
+        return is_seen and not any(clock_skew_findings(status))
     # The warning says that outdated validators will stop at the block height of a
     # scheduled settings change. The warning also vanishes when the chain reaches that
     # height. So count the problem as resolved only before that height.
-    if subject.startswith(LEFT_BEHIND):
+    if subject.startswith(UPGRADE_NEEDED_PREFIX):
         return bool(status["head"]["height"] + 1 < int(subject.rpartition(" ")[2]))
     signing, disk = status["consensus"]["signing"], status.get("disk")
     is_over = {
@@ -167,37 +183,37 @@ def _is_over(subject: str, status: Status) -> bool:
         CATCHING_UP: status.get("ready", True),
         NEEDS_SNAPSHOT: status.get("ready", True),
         NOT_SIGNING: signing == "yes" or status.get("role") != "validator",
-        DISK_FILLING: bool(disk and not disk["is_low"]),
-        CERTIFICATE: status.get("certificate_days_left") is not None,
+        DISK_NEARLY_FULL: bool(disk and not disk["is_low"]),
+        CERTIFICATE_SUBJECT: status.get("certificate_days_left") is not None,
     }
     return bool(is_over.get(subject, True))
 
 
-def _is_due(polls: int) -> bool:
+def _is_warning_due(polls: int) -> bool:
     return polls >= POLLS_BEFORE_WARNING and polls.bit_count() == 1
 
 
-LOW_BYTES = 5 << 30
-LOW_SHARE = 0.1
-"""Free disk space counts as low when it is below both LOW_BYTES and this share of the
-disk's total size.
+LOW_DISK_BYTES = 5 << 30
+LOW_DISK_SHARE = 0.1
+"""Free disk space counts as low when it is below both LOW_DISK_BYTES and this share of
+the disk's total size.
 """
-SAMPLE_S, SAMPLES = 3_600.0, 25
+SAMPLE_INTERVAL_S, MAX_SAMPLES = 3_600.0, 25
 """Free disk space is sampled once an hour, and one day of samples is kept to estimate
 how fast the disk is filling.
 """
-LEAST_S = 6 * SAMPLE_S
+MIN_SAMPLE_SPAN_S = 6 * SAMPLE_INTERVAL_S
 """Minimum time that the free space samples must cover before the node estimates when
 its disk will be full.
 """
 DAY_S = 86_400.0
 
-Usage = Callable[[Path], tuple[int, int, int]]
+DiskUsageReader = Callable[[Path], tuple[int, int, int]]
 """A function that returns the (total, used, free) bytes of the disk that holds a path.
 """
 
 
-class DiskSpace:
+class DiskSpaceMonitor:
     """Monitors the free space on a node's disk, for the node's status and log.
 
     A node stops signing when its disk is full, so the first warning comes early. At
@@ -208,15 +224,15 @@ class DiskSpace:
     def __init__(
         self,
         folder: Path,
-        usage: Usage = shutil.disk_usage,
+        usage: DiskUsageReader = shutil.disk_usage,
         now_s: Callable[[], float] = time.monotonic,
     ) -> None:
         self._folder = folder
         self._usage = usage
         self._now_s = now_s
-        self._samples: deque[tuple[float, int]] = deque(maxlen=SAMPLES)
+        self._samples: deque[tuple[float, int]] = deque(maxlen=MAX_SAMPLES)
         self._days_left: float | None = None
-        self._told_bytes: int | None = None
+        self._last_logged_bytes: int | None = None
 
     def status(self) -> dict[str, Any] | None:
         """Return `free_bytes`, `total_bytes`, `is_low` and `days_left`, or None if the
@@ -230,38 +246,40 @@ class DiskSpace:
         return {
             "free_bytes": free,
             "total_bytes": total,
-            "is_low": free < min(LOW_BYTES, LOW_SHARE * total),
+            "is_low": free < min(LOW_DISK_BYTES, LOW_DISK_SHARE * total),
             "days_left": self._days_left,
         }
 
     def _sample(self, free: int) -> None:
         """Sample the free space hourly, and estimate when the disk will be full."""
         now_s, samples = self._now_s(), self._samples
-        if samples and now_s - samples[-1][0] < SAMPLE_S:
+        if samples and now_s - samples[-1][0] < SAMPLE_INTERVAL_S:
             return
         samples.append((now_s, free))
         since_s, before = samples[0]
-        is_filling = now_s - since_s >= LEAST_S and free < before
+        is_filling = now_s - since_s >= MIN_SAMPLE_SPAN_S and free < before
         pace = (before - free) / (now_s - since_s) if is_filling else 0.0
         self._days_left = free / pace / DAY_S if pace else None
 
-    def sentence(self) -> str | None:
+    def next_message(self) -> str | None:
         """Return a message to log if disk space has become low, has halved again, or is
         no longer low. Otherwise return None.
         """
         status = self.status()
         if status is None:
             return None
-        free, told = status["free_bytes"], self._told_bytes
+        free, reported_bytes = status["free_bytes"], self._last_logged_bytes
         if not status["is_low"]:
-            self._told_bytes = None
-            if told is None:
+            self._last_logged_bytes = None
+            if reported_bytes is None:
                 return None
-            return f"the disk has enough free space again: {shown(free)}"
-        if told is not None and (free > told / 2 or not told):
+            return f"the disk has enough free space again: {format_bytes(free)}"
+        if reported_bytes is not None and (
+            free > reported_bytes / 2 or not reported_bytes
+        ):
             return None
-        self._told_bytes = free
+        self._last_logged_bytes = free
         return (
-            f"only {shown(free)} are free on the disk of {self._folder}: make room, "
-            "because this node stops signing when the disk is full"
+            f"only {format_bytes(free)} are free on the disk of {self._folder}: make "
+            "room, because this node stops signing when the disk is full"
         )

@@ -32,7 +32,7 @@ class Header:
     difficulty and nonce are 0, and there are no ommers, withdrawals or requests. Only a
     development chain has blobs. `extra_data` is the hash of the validator set that
     signs the next block. `prev_randao` is derived from the parent hash and the block
-    number (see `prev_randao_of`).
+    number (see `derive_prev_randao`).
 
     Sources: execution-specs (Prague), EIP-4399, 4788, 4844, 4895, 7685.
     """
@@ -62,9 +62,11 @@ class Header:
     digest: Hash32 = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        self._keep(rlp.encode([_to_rlp(getattr(self, name)) for name in NAMES]))
+        self._cache_encoding(
+            rlp.encode([_to_rlp(getattr(self, name)) for name in HEADER_FIELD_NAMES])
+        )
 
-    def _keep(self, encoded: bytes) -> None:
+    def _cache_encoding(self, encoded: bytes) -> None:
         object.__setattr__(self, "encoded", encoded)
         object.__setattr__(self, "digest", keccak256(encoded))
 
@@ -73,27 +75,29 @@ class Header:
         """Decode a header from canonical RLP with 21 fields. Raises RlpError."""
         if len(data) > MAX_HEADER_BYTES:
             raise rlp.RlpError(f"a header of more than {MAX_HEADER_BYTES} bytes")
-        raw = rlp.to_list(rlp.decode(data), len(NAMES))
+        raw = rlp.to_list(rlp.decode(data), len(HEADER_FIELD_NAMES))
         # Give `cls` the type Any. Otherwise the mypyc compiler cannot compile the
         # `__new__` call below.
         kind: Any = cls
         header: Header = kind.__new__(cls)
-        for name, item, size in zip(NAMES, raw, SIZES, strict=True):
+        for name, item, size in zip(
+            HEADER_FIELD_NAMES, raw, HEADER_FIELD_SIZES, strict=True
+        ):
             # Fast path: most fields are fixed-size byte strings, which need no
             # conversion.
-            is_right = type(item) is bytes and len(item) == size
-            value = item if is_right else _from_rlp(item, size)
+            is_valid = type(item) is bytes and len(item) == size
+            value = item if is_valid else _from_rlp(item, size)
             object.__setattr__(header, name, value)
         # The RLP decoder accepts only canonical input, so `data` can be stored as the
         # header's encoding without re-encoding the fields.
-        header._keep(bytes(data))
+        header._cache_encoding(bytes(data))
         return header
 
 
-NAMES = tuple(f.name for f in fields(Header) if f.init)
+HEADER_FIELD_NAMES = tuple(f.name for f in fields(Header) if f.init)
 # The length of each header field in bytes. None marks an integer of at most 32 bytes,
 # and -1 a byte string of variable length.
-SIZES: tuple[int | None, ...] = (
+HEADER_FIELD_SIZES: tuple[int | None, ...] = (
     *(32, 32, 20, 32, 32, 32, 256, None, None, None, None, None, -1, 32, 8),
     *(None, 32, None, None, 32, 32),
 )
@@ -108,7 +112,7 @@ def _to_rlp(value: bytes | int) -> bytes:
     return rlp.from_int(value) if isinstance(value, int) else value
 
 
-def _from_rlp(item: rlp.Decoded, size: int | None) -> bytes | int:
+def _from_rlp(item: rlp.DecodedItem, size: int | None) -> bytes | int:
     if size is None:
         return rlp.to_int(item)
     raw = rlp.to_bytes(item, None if size < 0 else size)
@@ -117,7 +121,7 @@ def _from_rlp(item: rlp.Decoded, size: int | None) -> bytes | int:
     return raw
 
 
-def prev_randao_of(parent_hash: Hash32, number: int) -> Hash32:
+def derive_prev_randao(parent_hash: Hash32, number: int) -> Hash32:
     """Return the value of the header's prevRandao field for block `number`.
 
     The value is predictable, so contracts must not use it as randomness. eth_call sees
@@ -126,7 +130,7 @@ def prev_randao_of(parent_hash: Hash32, number: int) -> Hash32:
     return keccak256(parent_hash + number.to_bytes(8, "big"))
 
 
-ELASTICITY = 2
+ELASTICITY_MULTIPLIER = 2
 BASE_FEE_CHANGE_DENOMINATOR = 8
 LOWEST_BASE_FEE = BASE_FEE_CHANGE_DENOMINATOR - 1
 """The lowest value to which the EIP-1559 base fee can fall, in wei per gas. The fee
@@ -166,7 +170,7 @@ class HeaderRules:
         """
         if self.zero_base_fee:
             return 0
-        target = parent.gas_limit // ELASTICITY
+        target = parent.gas_limit // ELASTICITY_MULTIPLIER
         fee = parent.base_fee_per_gas
         if parent.gas_used == target:
             return fee
@@ -202,7 +206,7 @@ class HeaderRules:
             raise HeaderInvalid("gas used is above the limit")
         if header.base_fee_per_gas != self.base_fee_after(parent):
             raise HeaderInvalid("base fee does not follow the parent's")
-        if header.prev_randao != prev_randao_of(parent.digest, header.number):
+        if header.prev_randao != derive_prev_randao(parent.digest, header.number):
             raise HeaderInvalid("prevRandao does not follow the parent's")
         _validate_constants(header)
 
@@ -240,7 +244,7 @@ def _validate_constants(header: Header) -> None:
 EMPTY_LIST = b"\xc0"
 MAX_TRANSACTIONS = 131_072
 """Maximum number of transactions in any block, which bounds the time to decode it."""
-PARTS = 4
+BLOCK_RLP_ITEMS = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,31 +271,31 @@ class Block:
     @classmethod
     def decode(cls, data: bytes) -> "Block":
         """Decode a block from its RLP encoding. Raises RlpError."""
-        parts = rlp.split_list(data, PARTS + 1)
-        header, transactions, ommers, withdrawals = _four(parts)
+        parts = rlp.split_list(data, BLOCK_RLP_ITEMS + 1)
+        header, transactions, ommers, withdrawals = _require_four_items(parts)
         if ommers != EMPTY_LIST or withdrawals != EMPTY_LIST:
             raise rlp.RlpError("ommers and withdrawals must be empty")
         items = rlp.split_list(transactions, MAX_TRANSACTIONS)
-        raws = tuple(_extract(item) for item in items)
-        return cls(Header.decode(header), raws)
+        raw_txs = tuple(_extract_transaction(item) for item in items)
+        return cls(Header.decode(header), raw_txs)
 
     def transaction_hashes(self) -> list[Hash32]:
         """Return the transaction hashes in block order."""
         return [keccak256(raw) for raw in self.transactions]
 
 
-def _four(parts: list[bytes]) -> list[bytes]:
-    if len(parts) != PARTS:
-        raise rlp.RlpError(f"a block has {PARTS} parts, not {len(parts)}")
+def _require_four_items(parts: list[bytes]) -> list[bytes]:
+    if len(parts) != BLOCK_RLP_ITEMS:
+        raise rlp.RlpError(f"a block has {BLOCK_RLP_ITEMS} parts, not {len(parts)}")
     return parts
 
 
-def _extract(item: bytes) -> bytes:
+def _extract_transaction(item: bytes) -> bytes:
     return item if item[:1] >= b"\xc0" else rlp.to_bytes(rlp.decode(item))
 
 
 BLOOM_BYTES = 256
-CACHED_BITS = 20_000
+BLOOM_CACHE_SIZE = 20_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -328,27 +332,29 @@ def decode_receipt(raw: bytes) -> Receipt:
         succeeded=rlp.to_int(status) == 1,
         cumulative_gas=rlp.to_int(gas, 8),
         bloom=rlp.to_bytes(bloom, 256),
-        logs=tuple(_log(entry) for entry in rlp.to_list(logs)),
+        logs=tuple(_decode_log(entry) for entry in rlp.to_list(logs)),
     )
 
 
 def cumulative_gas(raw: bytes) -> int:
     """Return the cumulative gas of an encoded receipt. Raises RlpError."""
-    return rlp.to_int(rlp.decode(_parts(raw)[1]), 8)
+    return rlp.to_int(rlp.decode(_receipt_fields(raw)[1]), 8)
 
 
 def log_count(raw: bytes) -> int:
     """Return the number of logs in an encoded receipt. Raises RlpError."""
-    return len(rlp.split_list(_parts(raw)[3]))
+    return len(rlp.split_list(_receipt_fields(raw)[3]))
 
 
-def _parts(raw: bytes) -> list[bytes]:
+def _receipt_fields(raw: bytes) -> list[bytes]:
     return rlp.split_list(raw if raw[:1] >= b"\xc0" else raw[1:])
 
 
 def encode_receipt(receipt: Receipt) -> bytes:
     """Return the consensus encoding of a receipt."""
-    logs: list[rlp.Item] = [[log.address, log.topics, log.data] for log in receipt.logs]
+    logs: list[rlp.RlpItem] = [
+        [log.address, log.topics, log.data] for log in receipt.logs
+    ]
     status = b"\x01" if receipt.succeeded else b""
     gas = rlp.from_int(receipt.cumulative_gas)
     encoded = rlp.encode([status, gas, receipt.bloom, logs])
@@ -359,23 +365,23 @@ def bloom_bits(logs: Sequence[Log]) -> int:
     """Return the logs' bloom filter as a 2,048-bit integer (yellow paper, 4.4.1)."""
     bloom = 0
     for log in logs:
-        bloom |= bits_of(log.address)
+        bloom |= bloom_mask(log.address)
         for topic in log.topics:
-            bloom |= bits_of(topic)
+            bloom |= bloom_mask(topic)
     return bloom
 
 
-@lru_cache(CACHED_BITS)
-def bits_of(value: bytes) -> int:
+@lru_cache(BLOOM_CACHE_SIZE)
+def bloom_mask(value: bytes) -> int:
     """Return the three bloom filter bits of an address or topic, as a mask."""
     digest = keccak256(value)
     bits = 0
-    for at in (0, 2, 4):
-        bits |= 1 << (int.from_bytes(digest[at : at + 2], "big") & 2047)
+    for offset in (0, 2, 4):
+        bits |= 1 << (int.from_bytes(digest[offset : offset + 2], "big") & 2047)
     return bits
 
 
-def gas_used_each(receipts: Sequence[Receipt]) -> list[int]:
+def gas_used_per_transaction(receipts: Sequence[Receipt]) -> list[int]:
     """Return the gas used by each transaction, given all receipts of a block."""
     before = 0
     used = []
@@ -385,10 +391,10 @@ def gas_used_each(receipts: Sequence[Receipt]) -> list[int]:
     return used
 
 
-def _log(raw: rlp.Decoded) -> Log:
-    at, topics, data = rlp.to_list(raw, 3)
+def _decode_log(raw: rlp.DecodedItem) -> Log:
+    address, topics, data = rlp.to_list(raw, 3)
     return Log(
-        Address(rlp.to_bytes(at, 20)),
+        Address(rlp.to_bytes(address, 20)),
         tuple(Hash32(rlp.to_bytes(topic, 32)) for topic in rlp.to_list(topics)),
         rlp.to_bytes(data),
     )

@@ -1,9 +1,9 @@
 """Changes to a running chain's settings that take effect at a scheduled block height.
 
-Validators vote on a change in the contract `contract/Changes.vy`, which stores the
-schedule. The settings for block h + 1 are read from the contract's storage after block
-h, so all nodes agree on them. `read_changes` reads the approved changes, and
-`Schedule.at` returns the settings for a given height.
+Validators vote on a change in the contract `contract/FixtureChanges.vy`, which stores
+the schedule. The settings for block h + 1 are read from the contract's storage after
+block h, so all nodes agree on them. `read_changes` reads the approved changes, and
+`SettingsSchedule.settings_at` returns the settings for a given height.
 
 The contract is deployed only at the first vote. Its address is known in advance,
 because CREATE2 derives the address from the code.
@@ -14,11 +14,11 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, Protocol
 
 from chandlery.node.chain.genesis import ConsensusConfig
-from chandlery.node.chain.hardforks import ForkAt, Hardfork
+from chandlery.node.chain.hardforks import ForkActivation, Hardfork
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
 
-DEPLOYER = Address(bytes.fromhex("4e59b44847b379578588920ca78fbf26c0b4956c"))
+CREATE2_DEPLOYER = Address(bytes.fromhex("4e59b44847b379578588920ca78fbf26c0b4956c"))
 """The address of the CREATE2 factory contract, which is part of every genesis state.
 The factory deploys a contract at an address derived from a salt and the contract's
 code.
@@ -29,7 +29,7 @@ CODE_HASH = bytes.fromhex(
     "8a2fd5b3ff5dfc307b19539b515b124f76df4738ae106c3e884d85fb62f2fac8"
 )
 MAX_CHANGES = 1_024
-NOTICE = 20
+MIN_NOTICE_BLOCKS = 20
 """A settings change takes effect at least this many blocks after the validators approve
 it.
 """
@@ -39,12 +39,12 @@ storage word.
 """
 
 
-SINCE_WIRE = {"prague": 4, "osaka": 5}
+MIN_WIRE_VERSION_BY_FORK = {"prague": 4, "osaka": 5}
 """Maps each hard fork to the lowest peer protocol version that supports it.
 
 When you add a fork, implement it in both EVM executors. Also increase
-`node.transport.handshake.NEWEST_WIRE`, so that peers can tell which nodes support the
-new fork.
+`node.transport.handshake.LATEST_WIRE_VERSION`, so that peers can tell which nodes
+support the new fork.
 """
 
 
@@ -54,7 +54,7 @@ class ReleaseTooOld(Exception):
     exit_code = 3
 
     @classmethod
-    def to_run(cls, fork: ForkAt, what: str) -> "ReleaseTooOld":
+    def for_fork(cls, fork: ForkActivation, what: str) -> "ReleaseTooOld":
         """Create the error for an active hard fork that the installed software does not
         support. `what` is the name of that software in the error message.
         """
@@ -71,7 +71,7 @@ class StateReader(Protocol):
     def slot(self, account: Address, slot: int) -> int: ...
 
 
-class Change(NamedTuple):
+class SettingsChange(NamedTuple):
     """A scheduled settings change: the values of all changeable settings from block
     `height` on.
 
@@ -90,9 +90,11 @@ class Change(NamedTuple):
     height: int
 
     @classmethod
-    def of(cls, consensus: ConsensusConfig, height: int) -> "Change":
-        """Return a `Change` that takes effect at block `height`. Its values are copied
-        from the settings in `consensus`.
+    def from_consensus(
+        cls, consensus: ConsensusConfig, height: int
+    ) -> "SettingsChange":
+        """Return a `SettingsChange` that takes effect at block `height`. Its values are
+        copied from the settings in `consensus`.
         """
         return cls(
             round_timeout_ms=consensus.round_timeout_ms,
@@ -104,7 +106,7 @@ class Change(NamedTuple):
         )
 
     @classmethod
-    def decode(cls, word: int) -> "Change":
+    def decode(cls, word: int) -> "SettingsChange":
         """Unpack a change from the contract's storage word."""
         return cls(
             *(
@@ -114,7 +116,7 @@ class Change(NamedTuple):
         )
 
     @classmethod
-    def of_json(cls, told: Mapping[str, Any]) -> "Change":
+    def from_json(cls, told: Mapping[str, Any]) -> "SettingsChange":
         """Parse the output of `to_json`."""
         names = {fork.label: int(fork) for fork in Hardfork}
         name = str(told["fork"])
@@ -126,7 +128,7 @@ class Change(NamedTuple):
         return {**self._asdict(), "fork": self.fork_name}
 
     @property
-    def word(self) -> int:
+    def storage_word(self) -> int:
         """This settings change packed into one storage word. Raises ValueError if a
         value does not fit.
         """
@@ -140,14 +142,14 @@ class Change(NamedTuple):
     @property
     def fork_name(self) -> str:
         """The fork's name as in genesis files, or "fork N" if it is unknown."""
-        known = {int(fork): fork.label for fork in Hardfork}
-        return known.get(self.fork, f"fork {self.fork}")
+        fork_labels = {int(fork): fork.label for fork in Hardfork}
+        return fork_labels.get(self.fork, f"fork {self.fork}")
 
-    def is_followed_by(self, wire_version: int | None) -> bool:
+    def is_supported_by(self, wire_version: int | None) -> bool:
         """Return whether a peer supports this change's hard fork. `wire_version` is the
         peer's protocol version.
         """
-        since = SINCE_WIRE.get(self.fork_name)
+        since = MIN_WIRE_VERSION_BY_FORK.get(self.fork_name)
         return since is not None and (wire_version or 0) >= since
 
     @property
@@ -156,8 +158,8 @@ class Change(NamedTuple):
         try:
             return Hardfork(self.fork)
         except ValueError:
-            begun = ForkAt(self.height, self.fork_name)
-            raise ReleaseTooOld.to_run(begun, "this release") from None
+            activation = ForkActivation(self.height, self.fork_name)
+            raise ReleaseTooOld.for_fork(activation, "this release") from None
 
     def applied_to(self, genesis: ConsensusConfig) -> ConsensusConfig:
         """Return the genesis consensus settings with this change's values applied.
@@ -165,7 +167,7 @@ class Change(NamedTuple):
         """
         forks = genesis.fork_schedule
         if self.hardfork != genesis.rules.fork:
-            forks = (ForkAt(self.height, self.fork_name),)
+            forks = (ForkActivation(self.height, self.fork_name),)
         # Scale the time limit for building a block by the same factor as the consensus
         # round timeout.
         build_ms = genesis.build_time_ms * self.round_timeout_ms
@@ -181,44 +183,44 @@ class Change(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Schedule:
+class SettingsSchedule:
     """The genesis settings and all settings changes that the validators have approved
     so far.
     """
 
     genesis: ConsensusConfig
-    changes: tuple[Change, ...] = ()
+    changes: tuple[SettingsChange, ...] = ()
     """The approved settings changes, in ascending order of activation height."""
 
-    def at(self, height: int) -> ConsensusConfig:
+    def settings_at(self, height: int) -> ConsensusConfig:
         """Return the settings for the block at `height`. Raises ReleaseTooOld."""
-        begun = [change for change in self.changes if change.height <= height]
-        return begun[-1].applied_to(self.genesis) if begun else self.genesis
+        activated = [change for change in self.changes if change.height <= height]
+        return activated[-1].applied_to(self.genesis) if activated else self.genesis
 
-    def after(self, height: int) -> Change | None:
+    def next_change_after(self, height: int) -> SettingsChange | None:
         """Return the first change that takes effect after `height`, if any."""
         return next((c for c in self.changes if c.height > height), None)
 
     @property
-    def forks(self) -> tuple[ForkAt, ...]:
+    def forks(self) -> tuple[ForkActivation, ...]:
         """The past and scheduled hard forks, each with its activation height."""
-        found = [self.genesis.fork_schedule[0]]
+        schedule = [self.genesis.fork_schedule[0]]
         for change in self.changes:
-            if change.fork_name != found[-1].fork:
-                found.append(ForkAt(change.height, change.fork_name))
-        return tuple(found)
+            if change.fork_name != schedule[-1].fork:
+                schedule.append(ForkActivation(change.height, change.fork_name))
+        return tuple(schedule)
 
 
-def read_changes(state: StateReader) -> tuple[Change, ...]:
+def read_changes(state: StateReader) -> tuple[SettingsChange, ...]:
     """Return the approved settings changes from the voting contract in `state`. Return
     an empty tuple if the contract is not deployed yet.
     """
     if keccak256(state.code(CHANGES_CONTRACT)) != CODE_HASH:
         return ()
-    return changes_in(lambda slot: state.slot(CHANGES_CONTRACT, slot))
+    return changes_from_storage(lambda slot: state.slot(CHANGES_CONTRACT, slot))
 
 
-def changes_in(slot: Callable[[int], int]) -> tuple[Change, ...]:
+def changes_from_storage(slot: Callable[[int], int]) -> tuple[SettingsChange, ...]:
     """Read the approved settings changes from the voting contract's storage. `slot`
     returns the value of a storage slot.
 
@@ -226,10 +228,10 @@ def changes_in(slot: Callable[[int], int]) -> tuple[Change, ...]:
     slot 0 and its elements in the following slots.
     """
     count = min(slot(0), MAX_CHANGES)
-    return tuple(Change.decode(slot(at)) for at in range(1, count + 1))
+    return tuple(SettingsChange.decode(slot(at)) for at in range(1, count + 1))
 
 
-def fork_in(slot: Callable[[int], int], height: int) -> Hardfork | None:
+def fork_from_storage(slot: Callable[[int], int], height: int) -> Hardfork | None:
     """Return the hard fork of block `height`, or None if the genesis fork still
     applies. Raises ReleaseTooOld.
 
@@ -238,8 +240,8 @@ def fork_in(slot: Callable[[int], int], height: int) -> Hardfork | None:
     at the newest scheduled change. It reads few slots, because only the newest change
     can lie in the future.
     """
-    for at in range(min(slot(0), MAX_CHANGES), 0, -1):
-        change = Change.decode(slot(at))
+    for index in range(min(slot(0), MAX_CHANGES), 0, -1):
+        change = SettingsChange.decode(slot(index))
         if change.height <= height:
             return change.hardfork
     return None

@@ -29,40 +29,44 @@ def predeploys() -> tuple[Predeploy, ...]:
     """Return the contracts of EIP-4788, 2935, 7002, 7251 and the CREATE2 deployer."""
     return tuple(
         Predeploy(
-            address(_bytes(entry["address"])), entry["nonce"], _bytes(entry["code"])
+            address(_hex_to_bytes(entry["address"])),
+            entry["nonce"],
+            _hex_to_bytes(entry["code"]),
         )
-        for entry in json.loads(_read("predeploys.json"))
+        for entry in json.loads(_read_resource("predeploys.json"))
     )
 
 
 @cache
 def validators_artifact() -> dict[str, Any]:
     """Return the artifact of Validators.vy: its ABI, bytecode and storage layout."""
-    artifact: dict[str, Any] = json.loads(_read("Validators.json"))
+    artifact: dict[str, Any] = json.loads(_read_resource("Validators.json"))
     return artifact
 
 
 def validators_code() -> bytes:
     """Return the runtime code of the validator contract."""
-    return _bytes(validators_artifact()["deployed_bytecode"])
+    return _hex_to_bytes(validators_artifact()["deployed_bytecode"])
 
 
 def changes_initcode() -> bytes:
     """Return the creation code of the settings contract (`node.chain.changes`)."""
-    return _bytes(json.loads(_read("Changes.json"))["bytecode"])
+    return _hex_to_bytes(json.loads(_read_resource("Changes.json"))["bytecode"])
 
 
 @cache
 def changes_code() -> bytes:
     """Return the runtime code of the settings contract (`node.chain.changes`)."""
-    return _bytes(json.loads(_read("Changes.json"))["deployed_bytecode"])
+    return _hex_to_bytes(
+        json.loads(_read_resource("Changes.json"))["deployed_bytecode"]
+    )
 
 
-def _read(name: str) -> str:
+def _read_resource(name: str) -> str:
     return files("chandlery.node.chain.contract").joinpath(name).read_text()
 
 
-def _bytes(text: str) -> bytes:
+def _hex_to_bytes(text: str) -> bytes:
     return bytes.fromhex(text.removeprefix("0x"))
 
 
@@ -89,11 +93,11 @@ def read_validators(slot: Callable[[int], int]) -> tuple[Address, ...] | None:
     length = slot(0)
     if not 1 <= length <= MAX_VALIDATORS:
         return None
-    words = [slot(position) for position in range(1, length + 1)]
-    ascending = all(a < b for a, b in pairwise(words))
-    if not ascending or words[0] == 0 or words[-1] >= 1 << 160:
+    slot_values = [slot(position) for position in range(1, length + 1)]
+    ascending = all(a < b for a, b in pairwise(slot_values))
+    if not ascending or slot_values[0] == 0 or slot_values[-1] >= 1 << 160:
         return None
-    return tuple(Address(word.to_bytes(20, "big")) for word in words)
+    return tuple(Address(word.to_bytes(20, "big")) for word in slot_values)
 
 
 def read_candidates(slot: Callable[[int], int]) -> tuple[Address, ...]:
@@ -101,5 +105,7 @@ def read_candidates(slot: Callable[[int], int]) -> tuple[Address, ...]:
     yet. A candidate joins once it has enough votes and has accepted the role.
     """
     length = min(slot(CANDIDATES_SLOT), MAX_VALIDATORS)
-    words = [slot(CANDIDATES_SLOT + position) for position in range(1, length + 1)]
-    return tuple(Address(word.to_bytes(32, "big")[12:]) for word in words)
+    slot_values = [
+        slot(CANDIDATES_SLOT + position) for position in range(1, length + 1)
+    ]
+    return tuple(Address(word.to_bytes(32, "big")[12:]) for word in slot_values)

@@ -16,7 +16,12 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
-from chandlery.common.documents import Unreadable, did_you_mean, parse_json, read_bytes
+from chandlery.common.documents import (
+    UnreadableInputError,
+    did_you_mean,
+    parse_json,
+    read_bytes,
+)
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Header, HeaderRules
 from chandlery.node.chain.contracts import (
@@ -26,7 +31,12 @@ from chandlery.node.chain.contracts import (
     read_validators,
     validators_code,
 )
-from chandlery.node.chain.hardforks import FORKS, ForkAt, Rules, rules_of
+from chandlery.node.chain.hardforks import (
+    NETWORK_FORKS,
+    EvmRules,
+    ForkActivation,
+    initial_rules,
+)
 from chandlery.node.chain.validators import Continuation, ValidatorSet
 from chandlery.node.primitives.keccak import (
     keccak256,
@@ -43,9 +53,9 @@ MAX_BLOCK_BYTES = 7_000_000
 certificate must fit into one peer-to-peer message.
 """
 MAX_FILE_BYTES = 64 * 1024 * 1024
-EXACT_MAX = 2**53
+MAX_EXACT_FLOAT = 2**53
 """A JSON floating-point number represents every integer up to this value exactly."""
-_NUMBER = re.compile(r"\s*(?:[0-9]{1,78}|0[xX][0-9a-fA-F]{1,64})\s*")
+_NUMBER_PATTERN = re.compile(r"\s*(?:[0-9]{1,78}|0[xX][0-9a-fA-F]{1,64})\s*")
 
 
 class GenesisError(ValueError):
@@ -93,7 +103,7 @@ class ConsensusConfig:
     """Minimum number of validators. Votes cannot remove a validator if fewer would
     remain.
     """
-    fork_schedule: tuple[ForkAt, ...] = (ForkAt(0, "prague"),)
+    fork_schedule: tuple[ForkActivation, ...] = (ForkActivation(0, "prague"),)
     """The hard forks with the block heights at which they start, in ascending order
     from height 0. This key is required.
     """
@@ -113,7 +123,7 @@ class ConsensusConfig:
     max_code_bytes: int = 0
     """Maximum size of a contract's code; 0 selects the limit of EIP-170."""
 
-    def canonical(self) -> bytes:
+    def canonical_json(self) -> bytes:
         """Return the canonical form for hashing: compact JSON with sorted keys."""
         table = self.to_json()
         return json.dumps(table, sort_keys=True, separators=(",", ":")).encode()
@@ -132,9 +142,9 @@ class ConsensusConfig:
         return table
 
     @property
-    def rules(self) -> Rules:
+    def rules(self) -> EvmRules:
         """The EVM rules of the first entry in the fork schedule."""
-        return rules_of(self.fork_schedule, self.max_code_bytes)
+        return initial_rules(self.fork_schedule, self.max_code_bytes)
 
     @property
     def header_rules(self) -> HeaderRules:
@@ -185,10 +195,12 @@ class Genesis:
     def __post_init__(self) -> None:
         contract = self.alloc.get(VALIDATOR_CONTRACT)
         storage = contract.storage if contract else {}
-        found = read_validators(lambda slot: storage.get(slot, 0))
-        if not found:
+        stored_members = read_validators(lambda slot: storage.get(slot, 0))
+        if not stored_members:
             raise GenesisError("the validator contract in `alloc` names no validators")
-        object.__setattr__(self, "validators", ValidatorSet.of(found))
+        object.__setattr__(
+            self, "validators", ValidatorSet.from_addresses(stored_members)
+        )
         object.__setattr__(self, "header", self._make_header())
 
     @property
@@ -200,7 +212,7 @@ class Genesis:
         return Header(
             parent_hash=ZERO_HASH,
             coinbase=ZERO_ADDRESS,
-            state_root=state_root_of(self.alloc),
+            state_root=compute_state_root(self.alloc),
             transactions_root=EMPTY_TRIE_ROOT,
             receipts_root=EMPTY_TRIE_ROOT,
             logs_bloom=bytes(256),
@@ -209,7 +221,7 @@ class Genesis:
             gas_used=0,
             timestamp=self.timestamp,
             extra_data=self.validators.digest,
-            prev_randao=keccak256(self.consensus.canonical()),
+            prev_randao=keccak256(self.consensus.canonical_json()),
             base_fee_per_gas=self.base_fee_per_gas,
         )
 
@@ -259,7 +271,7 @@ class Genesis:
 
 
 def parse_genesis(
-    text: str | bytes, name: str = "genesis file", forks: Iterable[str] = FORKS
+    text: str | bytes, name: str = "genesis file", forks: Iterable[str] = NETWORK_FORKS
 ) -> Genesis:
     """Parse and validate a genesis file. Raises GenesisError.
 
@@ -267,50 +279,54 @@ def parse_genesis(
     """
     try:
         data = parse_json(text, name)
-    except Unreadable as error:
+    except UnreadableInputError as error:
         raise GenesisError(str(error)) from None
     try:
-        config = _config_of(_table(data, "the file"))
+        config = _config_section(_require_object(data, "the file"))
         genesis = Genesis(
-            chain_id=_int(_field(config, "chainId"), "config.chainId"),
-            consensus=_consensus(_table(config["qbft"], "config.qbft")),
-            alloc=parse_alloc(_table(_field(data, "alloc"), "alloc")),
-            timestamp=_int(_field(data, "timestamp"), "timestamp"),
-            base_fee_per_gas=_int(_field(data, "baseFeePerGas"), "baseFeePerGas"),
+            chain_id=_parse_int(_require_field(config, "chainId"), "config.chainId"),
+            consensus=_parse_consensus(_require_object(config["qbft"], "config.qbft")),
+            alloc=parse_alloc(_require_object(_require_field(data, "alloc"), "alloc")),
+            timestamp=_parse_int(_require_field(data, "timestamp"), "timestamp"),
+            base_fee_per_gas=_parse_int(
+                _require_field(data, "baseFeePerGas"), "baseFeePerGas"
+            ),
         )
         _validate(genesis, data, forks)
-        genesis = replace(genesis, continued=_continued(config, genesis.digest))
+        genesis = replace(
+            genesis, continued=_parse_continuations(config, genesis.digest)
+        )
     except ValueError as error:
         raise GenesisError(f"{name}: {error}") from None
     return genesis
 
 
-def _continued(
+def _parse_continuations(
     config: Mapping[str, Any], genesis_hash: Hash32
 ) -> tuple[Continuation, ...]:
     """Parse `config.continued` of the genesis file. Raises ValueError.
 
     Each entry records one restart of the chain after too many validator keys were lost.
     """
-    found = []
+    continuations = []
     for record in config.get("continued", ()):
         try:
-            one = Continuation(
+            continuation = Continuation(
                 genesis_hash,
                 int(record["block"]),
                 Hash32(bytes.fromhex(record["hash"].removeprefix("0x"))),
-                ValidatorSet.of(_addresses(record["validators"])),
-                tuple(_addresses(record["lost"])),
+                ValidatorSet.from_addresses(_parse_addresses(record["validators"])),
+                tuple(_parse_addresses(record["lost"])),
             )
         except (LookupError, TypeError, AttributeError, ValueError) as error:
             raise ValueError(f"config.continued: {error!r}") from None
-        if one.to_json() != record:
+        if continuation.to_json() != record:
             raise ValueError("config.continued: the file was edited")
-        found.append(one)
-    return tuple(found)
+        continuations.append(continuation)
+    return tuple(continuations)
 
 
-def _addresses(texts: Sequence[str]) -> list[Address]:
+def _parse_addresses(texts: Sequence[str]) -> list[Address]:
     return [Address(bytes.fromhex(text.removeprefix("0x"))) for text in texts]
 
 
@@ -323,7 +339,7 @@ def load_genesis(directory: Path) -> Genesis:
         )
     try:
         return parse_genesis(read_bytes(path, MAX_FILE_BYTES), str(path))
-    except Unreadable as error:
+    except UnreadableInputError as error:
         raise GenesisError(str(error)) from None
 
 
@@ -342,7 +358,7 @@ def _validate(genesis: Genesis, data: Mapping[str, Any], forks: Iterable[str]) -
         ("mixHash", genesis.header.prev_randao),
         ("extraData", genesis.header.extra_data),
     ):
-        if name in data and _bytes(data[name], name) != actual:
+        if name in data and _parse_bytes(data[name], name) != actual:
             raise ValueError(
                 f"{name} does not match config.qbft and alloc, so the file was edited: "
                 "create a new network with `chandlery init`"
@@ -353,7 +369,7 @@ def _validate(genesis: Genesis, data: Mapping[str, Any], forks: Iterable[str]) -
             f"{genesis.consensus.chain_id}: the file was edited"
         )
     limit = genesis.consensus.gas_limit
-    if _int(data.get("gasLimit", limit), "gasLimit") != limit:
+    if _parse_int(data.get("gasLimit", limit), "gasLimit") != limit:
         # Only warn about the mismatch, because existing networks have genesis files in
         # which the two gas limits differ.
         logger.warning(
@@ -363,7 +379,7 @@ def _validate(genesis: Genesis, data: Mapping[str, Any], forks: Iterable[str]) -
         raise ValueError(f"max_block_bytes is above {MAX_BLOCK_BYTES}")
 
 
-def _config_of(data: Mapping[str, Any]) -> Mapping[str, Any]:
+def _config_section(data: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the genesis file's `config` object. Raise ValueError if it lacks
     chandlery's consensus settings, as another client's file would.
     """
@@ -380,17 +396,17 @@ def _config_of(data: Mapping[str, Any]) -> Mapping[str, Any]:
     )
 
 
-def state_root_of(alloc: Mapping[Address, GenesisAccount]) -> Hash32:
+def compute_state_root(alloc: Mapping[Address, GenesisAccount]) -> Hash32:
     """Return the state root of the accounts in `alloc`."""
     leaves: dict[bytes, bytes] = {}
-    for at, account in alloc.items():
+    for address, account in alloc.items():
         fields = (
             rlp.from_int(account.nonce),
             rlp.from_int(account.balance),
             _storage_root(account.storage),
             keccak256(account.code),
         )
-        leaves[keccak256(at)] = rlp.encode(fields)
+        leaves[keccak256(address)] = rlp.encode(fields)
     return secure_root(leaves)
 
 
@@ -404,60 +420,67 @@ def _storage_root(storage: Mapping[int, int]) -> Hash32:
     )
 
 
-def _consensus(table: Mapping[str, Any]) -> ConsensusConfig:
+def _parse_consensus(table: Mapping[str, Any]) -> ConsensusConfig:
     """Parse `config.qbft` into a ConsensusConfig. Raises ValueError."""
-    known: dict[str, Any] = {f.name: f.default for f in fields(ConsensusConfig)}
-    _check_names(table, known, "config.qbft")
-    schedule = _field(table, "fork_schedule")
+    defaults: dict[str, Any] = {f.name: f.default for f in fields(ConsensusConfig)}
+    _check_names(table, defaults, "config.qbft")
+    schedule = _require_field(table, "fork_schedule")
     if not isinstance(schedule, list):
         raise ValueError("config.qbft.fork_schedule: expected a list")
-    found: dict[str, Any] = {"fork_schedule": tuple(map(_fork_at, schedule))}
+    values: dict[str, Any] = {"fork_schedule": tuple(map(_parse_fork_entry, schedule))}
     for name, value in table.items():
         if name == "fork_schedule":
             continue
-        if isinstance(known[name], bool):
+        if isinstance(defaults[name], bool):
             if not isinstance(value, bool):
                 raise ValueError(f"config.qbft.{name}: expected true or false")
-            found[name] = value
+            values[name] = value
         else:
-            found[name] = _int(value, f"config.qbft.{name}")
-    return ConsensusConfig(**found)
+            values[name] = _parse_int(value, f"config.qbft.{name}")
+    return ConsensusConfig(**values)
 
 
-def _fork_at(entry: object) -> ForkAt:
-    table = _table(entry, "config.qbft.fork_schedule")
+def _parse_fork_entry(entry: object) -> ForkActivation:
+    table = _require_object(entry, "config.qbft.fork_schedule")
     _check_names(table, ("height", "fork"), "config.qbft.fork_schedule")
-    return ForkAt(_int(_field(table, "height"), "height"), str(_field(table, "fork")))
+    return ForkActivation(
+        _parse_int(_require_field(table, "height"), "height"),
+        str(_require_field(table, "fork")),
+    )
 
 
 def parse_alloc(table: Mapping[str, Any]) -> dict[Address, GenesisAccount]:
     """Parse the accounts of a genesis file. Raises ValueError."""
-    found: dict[Address, GenesisAccount] = {}
+    accounts: dict[Address, GenesisAccount] = {}
     for text, account in table.items():
         try:
-            at = parse_address(text)
+            address = parse_address(text)
         except ValueError as error:
             # Text that is much longer than an address may be a private key.
-            key = text if len(text) <= 50 else f"account {len(found) + 1}"
+            key = text if len(text) <= 50 else f"account {len(accounts) + 1}"
             raise ValueError(f"alloc: {key}: {error}") from None
-        if at in found:
+        if address in accounts:
             raise ValueError(f"alloc: {text} is listed twice")
-        found[at] = _account(_table(account, f"alloc.{text}"), f"alloc.{text}")
-    return found
+        accounts[address] = _parse_account(
+            _require_object(account, f"alloc.{text}"), f"alloc.{text}"
+        )
+    return accounts
 
 
-def _account(data: Mapping[str, Any], place: str) -> GenesisAccount:
+def _parse_account(data: Mapping[str, Any], key_path: str) -> GenesisAccount:
     # Genesis files of other clients annotate accounts with these fields. They are
     # accepted and ignored.
     notes = ("comment", "privateKey", "secretKey")
-    _check_names(data, (*GenesisAccount.__slots__, *notes), place)
-    storage = _table(data.get("storage", {}), f"{place}.storage")
+    _check_names(data, (*GenesisAccount.__slots__, *notes), key_path)
+    storage = _require_object(data.get("storage", {}), f"{key_path}.storage")
     return GenesisAccount(
-        balance=_int(data.get("balance", 0), f"{place}.balance"),
-        nonce=_int(data.get("nonce", 0), f"{place}.nonce"),
-        code=_bytes(data.get("code", "0x"), f"{place}.code"),
+        balance=_parse_int(data.get("balance", 0), f"{key_path}.balance"),
+        nonce=_parse_int(data.get("nonce", 0), f"{key_path}.nonce"),
+        code=_parse_bytes(data.get("code", "0x"), f"{key_path}.code"),
         storage={
-            _int(slot, f"{place}.storage"): _int(value, f"{place}.storage")
+            _parse_int(slot, f"{key_path}.storage"): _parse_int(
+                value, f"{key_path}.storage"
+            )
             for slot, value in storage.items()
         },
     )
@@ -477,44 +500,49 @@ def _account_json(account: GenesisAccount) -> dict[str, Any]:
     return data
 
 
-def _table(value: object, place: str) -> Mapping[str, Any]:
+def _require_object(value: object, key_path: str) -> Mapping[str, Any]:
     if not isinstance(value, dict):
-        raise ValueError(f"{place}: expected a JSON object")
+        raise ValueError(f"{key_path}: expected a JSON object")
     return value
 
 
-def _field(table: Mapping[str, Any], name: str) -> Any:
+def _require_field(table: Mapping[str, Any], name: str) -> Any:
     if name not in table:
-        near = did_you_mean(name, table)
-        instead = f"; is it {near.split()[-1]}" if near.startswith("did") else ""
-        raise ValueError(f"{name} is missing{instead}")
+        suggestion = did_you_mean(name, table)
+        hint = (
+            f"; is it {suggestion.split()[-1]}" if suggestion.startswith("did") else ""
+        )
+        raise ValueError(f"{name} is missing{hint}")
     return table[name]
 
 
-def _check_names(table: Iterable[str], known: Iterable[str], place: str) -> None:
+def _check_names(
+    table: Iterable[str], allowed_names: Iterable[str], key_path: str
+) -> None:
     for name in table:
-        if name not in known:
+        if name not in allowed_names:
             raise ValueError(
-                f"{place}: unknown '{name[:40]}'; {did_you_mean(name, known)}"
+                f"{key_path}: unknown '{name[:40]}'; "
+                f"{did_you_mean(name, allowed_names)}"
             )
 
 
-def _int(value: object, place: str) -> int:
+def _parse_int(value: object, key_path: str) -> int:
     """Parse a uint256 from a JSON number or a decimal or hex string."""
-    if isinstance(value, str) and _NUMBER.fullmatch(value):
+    if isinstance(value, str) and _NUMBER_PATTERN.fullmatch(value):
         value = int(value, 16 if "x" in value.lower() else 10)
-    if isinstance(value, float) and value.is_integer() and value <= EXACT_MAX:
+    if isinstance(value, float) and value.is_integer() and value <= MAX_EXACT_FLOAT:
         value = int(value)  # Some tools write 7 as 7.0.
     if type(value) is not int or not 0 <= value < 2**256:
-        raise ValueError(f'{place}: expected a whole number, such as 7 or "0x7"')
+        raise ValueError(f'{key_path}: expected a whole number, such as 7 or "0x7"')
     return value
 
 
-def _bytes(value: object, place: str) -> bytes:
+def _parse_bytes(value: object, key_path: str) -> bytes:
     try:
         return bytes.fromhex(str(value).removeprefix("0x"))
     except ValueError:
-        raise ValueError(f"{place}: expected hex digits, such as 0x1f") from None
+        raise ValueError(f"{key_path}: expected hex digits, such as 0x1f") from None
 
 
 INITIAL_BASE_FEE = 1_000_000_000
@@ -543,12 +571,12 @@ def make_genesis(
         code=validators_code(),
         storage=validator_storage(validators, consensus.min_validators),
     )
-    for at, account in placed.items():
-        if at in alloc:
+    for address, account in placed.items():
+        if address in alloc:
             raise GenesisError(
-                f"0x{at.hex()} is a system contract and cannot be given a balance"
+                f"0x{address.hex()} is a system contract and cannot be given a balance"
             )
-        alloc[at] = account
+        alloc[address] = account
     return Genesis(
         chain_id=chain_id,
         consensus=consensus,
@@ -572,11 +600,11 @@ def validator_storage(
             f"min_validators is {minimum_size}, but the network has {len(members)} "
             "validators"
         )
-    words = [int.from_bytes(member, "big") for member in members]
-    if words[0] == 0:
+    slot_values = [int.from_bytes(member, "big") for member in members]
+    if slot_values[0] == 0:
         raise GenesisError("the zero address cannot be a validator")
     return {
-        0: len(words),
-        **{position: word for position, word in enumerate(words, 1)},
+        0: len(slot_values),
+        **{position: word for position, word in enumerate(slot_values, 1)},
         MINIMUM_SIZE_SLOT: minimum_size,
     }

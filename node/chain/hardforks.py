@@ -17,7 +17,7 @@ MAX_INITCODE_BYTES = 2 * MAX_CODE_BYTES
 """Maximum size of a contract's creation code (EIP-3860)."""
 MAX_TRANSACTION_GAS = 1 << 24
 """Maximum gas limit of a transaction from Osaka on (EIP-7825)."""
-UNLIMITED = 2**64
+UNLIMITED_GAS = 2**64
 GAS_PER_BLOB = 2**17
 """The blob gas that one blob uses (EIP-4844)."""
 
@@ -48,7 +48,7 @@ class BlobRules(NamedTuple):
     fraction: int
 
     @classmethod
-    def of(cls, fork: Hardfork) -> "BlobRules":
+    def for_fork(cls, fork: Hardfork) -> "BlobRules":
         """Return the blob parameters of EIP-4844, or of EIP-7691 from Prague on."""
         if fork < Hardfork.PRAGUE:
             return cls(3, 6, 3_338_477)
@@ -67,13 +67,13 @@ class BlobRules(NamedTuple):
         return total // self.fraction
 
 
-FORKS = (Hardfork.PRAGUE.label, Hardfork.OSAKA.label)
+NETWORK_FORKS = (Hardfork.PRAGUE.label, Hardfork.OSAKA.label)
 """The forks that a network may start with."""
 HARDFORKS = tuple(fork.label for fork in Hardfork)
 
 
 @dataclass(frozen=True, slots=True)
-class Rules:
+class EvmRules:
     """The EVM rules of a chain: its fork and its limits."""
 
     fork: Hardfork = Hardfork.PRAGUE
@@ -85,40 +85,40 @@ class Rules:
     def max_initcode_bytes(self) -> int:
         """Maximum size of creation code: twice the code size limit (EIP-3860)."""
         if self.fork < Hardfork.SHANGHAI:
-            return UNLIMITED
+            return UNLIMITED_GAS
         return MAX_INITCODE_BYTES * self.max_code_bytes // MAX_CODE_BYTES
 
     @property
     def max_gas(self) -> int:
         """Maximum gas limit of a transaction."""
-        return MAX_TRANSACTION_GAS if self.fork >= Hardfork.OSAKA else UNLIMITED
+        return MAX_TRANSACTION_GAS if self.fork >= Hardfork.OSAKA else UNLIMITED_GAS
 
     @property
-    def max_blobs_at_once(self) -> int:
+    def max_blobs_per_transaction(self) -> int:
         """Maximum number of blobs in one transaction (EIP-7594)."""
-        return 6 if self.fork >= Hardfork.OSAKA else BlobRules.of(self.fork).most
+        return 6 if self.fork >= Hardfork.OSAKA else BlobRules.for_fork(self.fork).most
 
 
 @dataclass(frozen=True, slots=True)
-class ForkAt:
+class ForkActivation:
     """A fork and the height at which it activates."""
 
     height: int
     fork: str
 
 
-def rules_of(schedule: Sequence[ForkAt], max_code_bytes: int) -> Rules:
+def initial_rules(schedule: Sequence[ForkActivation], max_code_bytes: int) -> EvmRules:
     """Return the rules of the first fork in `schedule`.
 
     A `max_code_bytes` of 0 selects the limit of EIP-170.
     """
     fork = Hardfork[schedule[0].fork.upper()]
-    return Rules(fork, max_code_bytes or MAX_CODE_BYTES)
+    return EvmRules(fork, max_code_bytes or MAX_CODE_BYTES)
 
 
-def fork_at(schedule: Sequence[ForkAt], height: int) -> Hardfork:
+def fork_at(schedule: Sequence[ForkActivation], height: int) -> Hardfork:
     """Return the hard fork that is active at block `height`. The height must be at most
     one above the latest block.
     """
-    begun = [entry for entry in schedule if entry.height <= height]
-    return Hardfork[begun[-1].fork.upper()]
+    activated = [entry for entry in schedule if entry.height <= height]
+    return Hardfork[activated[-1].fork.upper()]

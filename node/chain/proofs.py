@@ -19,8 +19,8 @@ from chandlery.node.chain.validators import (
     SigningDomain,
     ValidatorSet,
     continuation_after,
+    continuing_validators,
     signers_between,
-    successors,
     validate_certificate,
 )
 from chandlery.node.primitives import trie
@@ -32,7 +32,7 @@ class ProofInvalid(ValueError):
     """The proof is invalid. The message names the faulty part and the reason."""
 
 
-class NotAccepted(ProofInvalid):
+class UntrustedContinuation(ProofInvalid):
     """The proof depends on a chain restart that the user has not chosen to trust.
 
     After too many validator keys are lost, the remaining validators can restart the
@@ -60,7 +60,7 @@ class CertifiedHeader:
 
 
 @dataclass(frozen=True, slots=True)
-class SetChange:
+class ValidatorSetChange:
     """A block after which the validator set changes, and the new set."""
 
     block: CertifiedHeader
@@ -68,7 +68,7 @@ class SetChange:
 
 
 def verify_finality(
-    block: CertifiedHeader, changes: Sequence[SetChange], genesis: Genesis
+    block: CertifiedHeader, changes: Sequence[ValidatorSetChange], genesis: Genesis
 ) -> ValidatorSet:
     """Verify that a block is final, and return the validator set that signed it.
 
@@ -91,24 +91,26 @@ def verify_finality(
     height = 0
     for change in changes:
         header = change.block.header
-        what = f"the change of validators at block {header.number}"
+        label = f"the change of validators at block {header.number}"
         before = signers
         if header.number <= height:
-            raise ProofInvalid(f"{what} does not follow the one before it")
+            raise ProofInvalid(f"{label} does not follow the one before it")
         signers = signers_between(genesis.continued, height, header.number, signers)
-        _verify_block(change.block, signers, domain, what)
-        signers = _next_set(change, before, genesis, what)
+        _verify_block(change.block, signers, domain, label)
+        signers = _verify_set_change(change, before, genesis, label)
         height = header.number
-    what = f"block {block.header.number}"
+    label = f"block {block.header.number}"
     if block.header.number <= height:
-        raise ProofInvalid(f"{what} is not after the last change of validators")
+        raise ProofInvalid(f"{label} is not after the last change of validators")
     number = block.header.number
     signers = signers_between(genesis.continued, height, number, signers)
-    _verify_block(block, signers, domain, what)
+    _verify_block(block, signers, domain, label)
     return signers
 
 
-def set_changes(digest_after: Callable[[int], bytes], number: int) -> list[int]:
+def validator_set_changes(
+    digest_after: Callable[[int], bytes], number: int
+) -> list[int]:
     """Return the heights at which the validator set changed before block `number`, in
     ascending order. A proof of that block's finality needs these blocks.
 
@@ -116,58 +118,60 @@ def set_changes(digest_after: Callable[[int], bytes], number: int) -> list[int]:
     after `height`. The heights are found by binary search, so a change that was later
     undone may be omitted.
     """
-    found = []
+    changes = []
     height = 0
     while digest_after(height) != digest_after(number - 1):
         current = digest_after(height)
-        same, other = height, number - 1
-        while other - same > 1:
-            middle = (same + other) // 2
+        last_unchanged, other = height, number - 1
+        while other - last_unchanged > 1:
+            middle = (last_unchanged + other) // 2
             if digest_after(middle) == current:
-                same = middle
+                last_unchanged = middle
             else:
                 other = middle
-        found.append(other)
+        changes.append(other)
         height = other
-    return found
+    return changes
 
 
-def _next_set(
-    change: SetChange, before: ValidatorSet, genesis: Genesis, what: str
+def _verify_set_change(
+    change: ValidatorSetChange, before: ValidatorSet, genesis: Genesis, label: str
 ) -> ValidatorSet:
     try:
         after = ValidatorSet(change.validators)
     except ValueError as error:
-        raise ProofInvalid(f"{what}: {error}") from error
+        raise ProofInvalid(f"{label}: {error}") from error
     header = change.block.header
-    told = successors(genesis.continued, header.number, header.digest)
-    if after.digest != header.extra_data and after != told:
+    successor_set = continuing_validators(
+        genesis.continued, header.number, header.digest
+    )
+    if after.digest != header.extra_data and after != successor_set:
         record = continuation_after(genesis.digest, header, before, after)
         if record is None:
             raise ProofInvalid(
-                f"{what} names validators that do not match its header; if the chain "
+                f"{label} names validators that do not match its header; if the chain "
                 "was continued there, use the new genesis.json of the remaining "
                 "validators"
             )
         if record.digest not in genesis.accepted:
-            raise NotAccepted(record)
+            raise UntrustedContinuation(record)
     if after == before:
-        raise ProofInvalid(f"{what} changes nothing")
+        raise ProofInvalid(f"{label} changes nothing")
     return after
 
 
 def _verify_block(
-    block: CertifiedHeader, signers: ValidatorSet, domain: SigningDomain, what: str
+    block: CertifiedHeader, signers: ValidatorSet, domain: SigningDomain, label: str
 ) -> None:
     certificate = block.certificate
     if certificate.height != block.header.number:
-        raise ProofInvalid(f"{what}: the certificate is for another height")
+        raise ProofInvalid(f"{label}: the certificate is for another height")
     if certificate.digest != block.header.digest:
-        raise ProofInvalid(f"{what}: the certificate is for another block")
+        raise ProofInvalid(f"{label}: the certificate is for another block")
     try:
         validate_certificate(certificate, signers, domain, Secp256k1Verifier())
     except CertificateError as error:
-        raise ProofInvalid(f"{what}: {error}") from error
+        raise ProofInvalid(f"{label}: {error}") from error
 
 
 def prove_receipt(receipts: Sequence[bytes], position: int) -> tuple[bytes, ...]:
@@ -175,9 +179,9 @@ def prove_receipt(receipts: Sequence[bytes], position: int) -> tuple[bytes, ...]
     the path from the receipts root to that receipt.
     """
     nodes: dict[bytes, trie.Node] = {}
-    leaves = {_key(at): receipt for at, receipt in enumerate(receipts)}
+    leaves = {_receipt_trie_key(at): receipt for at, receipt in enumerate(receipts)}
     root = trie.update(nodes.__getitem__, trie.EMPTY_TRIE_ROOT, leaves, nodes)
-    return trie.prove(nodes.__getitem__, root, _key(position))
+    return trie.prove(nodes.__getitem__, root, _receipt_trie_key(position))
 
 
 def verify_receipt(header: Header, position: int, proof: Sequence[bytes]) -> Receipt:
@@ -185,7 +189,7 @@ def verify_receipt(header: Header, position: int, proof: Sequence[bytes]) -> Rec
 
     The proof must contain exactly the nodes on the path, in order. Raises ProofInvalid.
     """
-    what = f"block {header.number}, transaction {position}"
+    label = f"block {header.number}, transaction {position}"
     nodes = {bytes(keccak256(encoded)): encoded for encoded in proof}
     used: list[bytes] = []
 
@@ -194,48 +198,50 @@ def verify_receipt(header: Header, position: int, proof: Sequence[bytes]) -> Rec
         return trie.split_node(nodes[digest])
 
     try:
-        raw = trie.get(load, header.receipts_root, _key(position))
+        raw = trie.get(load, header.receipts_root, _receipt_trie_key(position))
         if not raw:
-            raise ProofInvalid(f"{what}: the proof shows that there is no such receipt")
+            raise ProofInvalid(
+                f"{label}: the proof shows that there is no such receipt"
+            )
         receipt = decode_receipt(raw)
     except KeyError as error:
         raise ProofInvalid(
-            f"{what}: the proof has no node with the hash 0x{error.args[0].hex()}"
+            f"{label}: the proof has no node with the hash 0x{error.args[0].hex()}"
         ) from error
     except (rlp.RlpError, IndexError, ValueError) as error:
         if isinstance(error, ProofInvalid):
             raise
-        raise ProofInvalid(f"{what}: the proof is malformed: {error}") from error
+        raise ProofInvalid(f"{label}: the proof is malformed: {error}") from error
     if used != [keccak256(encoded) for encoded in proof]:
-        raise ProofInvalid(f"{what}: the proof has nodes that are not on the path")
+        raise ProofInvalid(f"{label}: the proof has nodes that are not on the path")
     return receipt
 
 
-def _key(position: int) -> bytes:
+def _receipt_trie_key(position: int) -> bytes:
     return rlp.encode(rlp.from_int(position))
 
 
-FORMAT = "chandlery order receipt 1"
+RECEIPT_FORMAT = "chandlery order receipt 1"
 MAX_PROOFS = 32  # A shop order has at most five transactions, each with one proof.
 MAX_CHANGES = 1_024
-MAX_NODES = 16
-STATUSES = (
+MAX_PROOF_NODES = 16
+ORDER_STATUSES = (
     *("", "placed", "paid", "moulding", "shipped"),
     *("delivered", "cancelled", "refunded", "expired"),
 )
 
-PLACED = (
+ORDER_PLACED_SIGNATURE = (
     "OrderPlaced(uint256,address,bytes32,uint256,uint256,uint256,uint256,uint256,"
     "uint256,uint256)"
 )
-MOVED = "OrderMoved(uint256,uint256,address,uint256)"
-PLACED_DATA = (
+ORDER_MOVED_SIGNATURE = "OrderMoved(uint256,uint256,address,uint256)"
+ORDER_PLACED_FIELDS = (
     *("shape", "size", "scent", "quantity", "total", "catalogue_version"),
     "deadline",
 )
-_PLACED_TOPIC = keccak256(PLACED.encode())
-_MOVED_TOPIC = keccak256(MOVED.encode())
-_TOP_KEYS = ("format", "chain_id", "genesis_hash", "shop", "order_id")
+_PLACED_TOPIC = keccak256(ORDER_PLACED_SIGNATURE.encode())
+_MOVED_TOPIC = keccak256(ORDER_MOVED_SIGNATURE.encode())
+_RECEIPT_KEYS = ("format", "chain_id", "genesis_hash", "shop", "order_id")
 _PROOF_KEYS = ("header", "certificate", "changes", "transactionIndex", "proof")
 
 
@@ -270,29 +276,31 @@ def verify_order(document: Any, genesis: Genesis) -> ProvenOrder:
     This module has its own copy of the shop contract's event signatures. A test checks
     that they match the contract.
     """
-    top = _fields(document, (*_TOP_KEYS, "events", "proofs"), "the receipt")
-    if top["format"] != FORMAT:
-        raise ProofInvalid(f"format: expected '{FORMAT}'")
+    top = _require_fields(document, (*_RECEIPT_KEYS, "events", "proofs"), "the receipt")
+    if top["format"] != RECEIPT_FORMAT:
+        raise ProofInvalid(f"format: expected '{RECEIPT_FORMAT}'")
     if type(top["chain_id"]) is not int or top["chain_id"] != genesis.chain_id:
         raise ProofInvalid(f"chain_id: the trusted chain is {genesis.chain_id}")
-    if _bytes(top["genesis_hash"], "genesis_hash") != genesis.digest:
+    if _parse_hex(top["genesis_hash"], "genesis_hash") != genesis.digest:
         raise ProofInvalid("genesis_hash: does not match the trusted genesis file")
-    shop = Address(_bytes(top["shop"], "shop", 20))
+    shop = Address(_parse_hex(top["shop"], "shop", 20))
     order_id = top["order_id"]
     if type(order_id) is not int or not 0 < order_id < 1 << 64:
         raise ProofInvalid("order_id: expected a positive whole number")
     events: list[dict[str, Any]] = []
-    place = (0, -1)
+    last_position = (0, -1)
     signatures = (0, 0)
-    for proof in _list(top["proofs"], "proofs", MAX_PROOFS):
-        found, at, signatures = _verify_proof(proof, (shop, order_id), genesis)
-        if at <= place:
+    for proof in _require_list(top["proofs"], "proofs", MAX_PROOFS):
+        proven_event, position, signatures = _verify_proof(
+            proof, (shop, order_id), genesis
+        )
+        if position <= last_position:
             raise ProofInvalid("proofs: not in the order of the chain")
-        place = at
-        events += found
-    _check_story(events, order_id)
+        last_position = position
+        events += proven_event
+    _check_event_sequence(events, order_id)
     if top["events"] != events:
-        raise ProofInvalid(f"events: {_difference(top['events'], events)}")
+        raise ProofInvalid(f"events: {_describe_difference(top['events'], events)}")
     return ProvenOrder(shop, order_id, tuple(events), signatures)
 
 
@@ -300,22 +308,34 @@ def describe_log(log: Log, header: Header) -> dict[str, Any] | None:
     """Decode a shop contract's OrderPlaced or OrderMoved log into the JSON form that
     order receipts use. Return None for any other log.
     """
-    at = {"block": header.number, "time": header.timestamp}
-    words = [int.from_bytes(log.data[i : i + 32], "big") for i in _word_places(log)]
-    if log.topics[0] == _PLACED_TOPIC and (len(log.topics), len(words)) == (4, 7):
-        named: dict[str, Any] = dict(zip(PLACED_DATA, words, strict=True))
-        named["total"] = str(named["total"])
+    block_fields = {"block": header.number, "time": header.timestamp}
+    data_words = [
+        int.from_bytes(log.data[i : i + 32], "big") for i in _word_offsets(log)
+    ]
+    if log.topics[0] == _PLACED_TOPIC and (len(log.topics), len(data_words)) == (4, 7):
+        data_fields: dict[str, Any] = dict(
+            zip(ORDER_PLACED_FIELDS, data_words, strict=True)
+        )
+        data_fields["total"] = str(data_fields["total"])
         parties = {
             "buyer": hex_data(log.topics[2][12:]),
             "reference": hex_data(log.topics[3]),
         }
-        return {"event": "OrderPlaced", **at, **parties, **named}
-    if log.topics[0] == _MOVED_TOPIC and (len(log.topics), len(words)) == (4, 1):
+        return {"event": "OrderPlaced", **block_fields, **parties, **data_fields}
+    if log.topics[0] == _MOVED_TOPIC and (len(log.topics), len(data_words)) == (4, 1):
         status = int.from_bytes(log.topics[2], "big")
-        if not 0 < status < len(STATUSES):
+        if not 0 < status < len(ORDER_STATUSES):
             return None
-        moved = {"status": STATUSES[status], "actor": hex_data(log.topics[3][12:])}
-        return {"event": "OrderMoved", **at, **moved, "deadline": words[0]}
+        moved = {
+            "status": ORDER_STATUSES[status],
+            "actor": hex_data(log.topics[3][12:]),
+        }
+        return {
+            "event": "OrderMoved",
+            **block_fields,
+            **moved,
+            "deadline": data_words[0],
+        }
     return None
 
 
@@ -328,12 +348,18 @@ def _verify_proof(
     transaction index), and the pair (number of validators that signed the block, total
     number of validators).
     """
-    fields = _fields(raw, _PROOF_KEYS, "a proof")
-    block = _certified(fields)
-    changes = [_change(c) for c in _list(fields["changes"], "changes", MAX_CHANGES)]
+    fields = _require_fields(raw, _PROOF_KEYS, "a proof")
+    block = _parse_certified_header(fields)
+    changes = [
+        _parse_set_change(c)
+        for c in _require_list(fields["changes"], "changes", MAX_CHANGES)
+    ]
     signers = verify_finality(block, changes, genesis)
-    position = _position(fields["transactionIndex"])
-    nodes = [_bytes(n, "proof") for n in _list(fields["proof"], "proof", MAX_NODES)]
+    position = _parse_position(fields["transactionIndex"])
+    nodes = [
+        _parse_hex(n, "proof")
+        for n in _require_list(fields["proof"], "proof", MAX_PROOF_NODES)
+    ]
     receipt = verify_receipt(block.header, position, nodes)
     shop, order_id = subject
     topic = order_id.to_bytes(32, "big")
@@ -354,7 +380,7 @@ def _verify_proof(
     return events, (number, position), signed
 
 
-def _check_story(events: list[dict[str, Any]], order_id: int) -> None:
+def _check_event_sequence(events: list[dict[str, Any]], order_id: int) -> None:
     kinds = [event["event"] for event in events]
     if kinds[:1] != ["OrderPlaced"]:
         raise ProofInvalid(f"proofs: none shows that order {order_id} was placed")
@@ -362,25 +388,25 @@ def _check_story(events: list[dict[str, Any]], order_id: int) -> None:
         raise ProofInvalid(f"proofs: order {order_id} is placed more than once")
 
 
-def _certified(fields: Mapping[str, Any]) -> CertifiedHeader:
+def _parse_certified_header(fields: Mapping[str, Any]) -> CertifiedHeader:
     try:
-        header = Header.decode(_bytes(fields["header"], "header"))
+        header = Header.decode(_parse_hex(fields["header"], "header"))
         certificate = CommitCertificate.decode(
-            _bytes(fields["certificate"], "certificate")
+            _parse_hex(fields["certificate"], "certificate")
         )
     except (RlpError, ValueError) as error:
         raise ProofInvalid(f"a header or certificate is malformed: {error}") from error
     return CertifiedHeader(header, certificate)
 
 
-def _change(raw: Any) -> SetChange:
-    fields = _fields(raw, ("header", "certificate", "validators"), "a change")
-    listed = _list(fields["validators"], "validators", MAX_CHANGES)
-    members = tuple(Address(_bytes(one, "validators", 20)) for one in listed)
-    return SetChange(_certified(fields), members)
+def _parse_set_change(raw: Any) -> ValidatorSetChange:
+    fields = _require_fields(raw, ("header", "certificate", "validators"), "a change")
+    raw_members = _require_list(fields["validators"], "validators", MAX_CHANGES)
+    members = tuple(Address(_parse_hex(one, "validators", 20)) for one in raw_members)
+    return ValidatorSetChange(_parse_certified_header(fields), members)
 
 
-def _position(text: Any) -> int:
+def _parse_position(text: Any) -> int:
     if isinstance(text, str) and text.startswith("0x") and len(text) < 10:
         try:
             position = int(text, 16)
@@ -391,25 +417,25 @@ def _position(text: Any) -> int:
     raise ProofInvalid("transactionIndex: expected a number such as 0x0")
 
 
-def _fields(raw: Any, names: tuple[str, ...], what: str) -> Mapping[str, Any]:
+def _require_fields(raw: Any, names: tuple[str, ...], label: str) -> Mapping[str, Any]:
     if not isinstance(raw, dict):
-        raise ProofInvalid(f"{what} is not a JSON object")
+        raise ProofInvalid(f"{label} is not a JSON object")
     for name in names:
         if name not in raw:
-            raise ProofInvalid(f"{what} lacks '{name}'")
+            raise ProofInvalid(f"{label} lacks '{name}'")
     for name in raw:
         if name not in names:
-            raise ProofInvalid(f"{what} has an unknown field '{str(name)[:40]}'")
+            raise ProofInvalid(f"{label} has an unknown field '{str(name)[:40]}'")
     return raw
 
 
-def _list(raw: Any, name: str, most: int) -> list[Any]:
-    if not isinstance(raw, list) or len(raw) > most:
-        raise ProofInvalid(f"{name}: expected a list of at most {most}")
+def _require_list(raw: Any, name: str, max_items: int) -> list[Any]:
+    if not isinstance(raw, list) or len(raw) > max_items:
+        raise ProofInvalid(f"{name}: expected a list of at most {max_items}")
     return raw
 
 
-def _bytes(text: Any, name: str, length: int | None = None) -> bytes:
+def _parse_hex(text: Any, name: str, length: int | None = None) -> bytes:
     """Parse a hex string. Only lower case is accepted, so that each value has exactly
     one valid spelling.
     """
@@ -424,19 +450,19 @@ def _bytes(text: Any, name: str, length: int | None = None) -> bytes:
     return raw
 
 
-def _difference(told: Any, proven: list[dict[str, Any]]) -> str:
-    if not isinstance(told, list) or len(told) != len(proven):
+def _describe_difference(claimed: Any, proven: list[dict[str, Any]]) -> str:
+    if not isinstance(claimed, list) or len(claimed) != len(proven):
         return (
             f"the proofs show {len(proven)} events, but the receipt lists different "
             "ones"
         )
-    for said, shown in zip(told, proven, strict=True):
-        said = said if isinstance(said, dict) else {}
-        for name in shown:
-            if said.get(name) != shown[name]:
-                return f"'{name}' is {shown[name]!r} according to the proofs"
+    for claimed_item, proven_item in zip(claimed, proven, strict=True):
+        claimed_item = claimed_item if isinstance(claimed_item, dict) else {}
+        for name in proven_item:
+            if claimed_item.get(name) != proven_item[name]:
+                return f"'{name}' is {proven_item[name]!r} according to the proofs"
     return "they contain more than the proofs show"
 
 
-def _word_places(log: Log) -> range:
+def _word_offsets(log: Log) -> range:
     return range(0, len(log.data), 32) if len(log.data) % 32 == 0 else range(0)

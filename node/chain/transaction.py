@@ -107,14 +107,16 @@ def decode_transaction(raw: bytes) -> Transaction:
     if not raw:
         raise rlp.RlpError("an empty transaction")
     if raw[0] >= 0xC0:
-        return _legacy(rlp.to_list(rlp.decode(raw), FIELD_COUNTS[LEGACY]), raw)
+        return _decode_legacy(rlp.to_list(rlp.decode(raw), FIELD_COUNTS[LEGACY]), raw)
     kind = raw[0]
     if kind not in FIELD_COUNTS or kind == LEGACY:
         raise UnsupportedType(f"transaction type {kind} is not supported")
-    return _typed(kind, rlp.to_list(rlp.decode(raw[1:]), FIELD_COUNTS[kind]), raw)
+    return _decode_typed(
+        kind, rlp.to_list(rlp.decode(raw[1:]), FIELD_COUNTS[kind]), raw
+    )
 
 
-def _legacy(fields: list[rlp.Decoded], raw: bytes) -> Transaction:
+def _decode_legacy(fields: list[rlp.DecodedItem], raw: bytes) -> Transaction:
     nonce, price, gas, to, value, data, v, r, s = fields
     v_number = rlp.to_int(v, 8)
     return Transaction(
@@ -124,7 +126,7 @@ def _legacy(fields: list[rlp.Decoded], raw: bytes) -> Transaction:
         priority_fee=rlp.to_int(price),
         max_fee=rlp.to_int(price),
         gas_limit=rlp.to_int(gas, 8),
-        to=_recipient(to),
+        to=_decode_recipient(to),
         value=rlp.to_int(value),
         data=rlp.to_bytes(data),
         access_list=(),
@@ -136,7 +138,7 @@ def _legacy(fields: list[rlp.Decoded], raw: bytes) -> Transaction:
     )
 
 
-def _typed(kind: int, fields: list[rlp.Decoded], raw: bytes) -> Transaction:
+def _decode_typed(kind: int, fields: list[rlp.DecodedItem], raw: bytes) -> Transaction:
     chain_id, nonce, *rest = fields
     fees = 1 if kind == ACCESS_LIST else 2
     priority_fee, max_fee = rlp.to_int(rest[0]), rlp.to_int(rest[fees - 1])
@@ -151,10 +153,12 @@ def _typed(kind: int, fields: list[rlp.Decoded], raw: bytes) -> Transaction:
         priority_fee=priority_fee,
         max_fee=max_fee,
         gas_limit=rlp.to_int(gas, 8),
-        to=_recipient(to),
+        to=_decode_recipient(to),
         value=rlp.to_int(value),
         data=rlp.to_bytes(data),
-        access_list=tuple(_access(entry) for entry in rlp.to_list(access_list)),
+        access_list=tuple(
+            _decode_access_entry(entry) for entry in rlp.to_list(access_list)
+        ),
         authorizations=tuple(
             decode_authorization(a) for a in rlp.to_list(authorizations)
         ),
@@ -169,22 +173,22 @@ def _typed(kind: int, fields: list[rlp.Decoded], raw: bytes) -> Transaction:
     )
 
 
-def _recipient(raw: rlp.Decoded) -> Address | None:
+def _decode_recipient(raw: rlp.DecodedItem) -> Address | None:
     return Address(rlp.to_bytes(raw, 20)) if raw else None
 
 
-def _access(raw: rlp.Decoded) -> tuple[Address, tuple[Hash32, ...]]:
-    at, slots = rlp.to_list(raw, 2)
+def _decode_access_entry(raw: rlp.DecodedItem) -> tuple[Address, tuple[Hash32, ...]]:
+    address, slots = rlp.to_list(raw, 2)
     keys = tuple(Hash32(rlp.to_bytes(slot, 32)) for slot in rlp.to_list(slots))
-    return Address(rlp.to_bytes(at, 20)), keys
+    return Address(rlp.to_bytes(address, 20)), keys
 
 
-def decode_authorization(raw: rlp.Decoded) -> Authorization:
+def decode_authorization(raw: rlp.DecodedItem) -> Authorization:
     """Decode an EIP-7702 authorization from its six RLP items. Raises RlpError."""
-    chain_id, at, nonce, parity, r, s = rlp.to_list(raw, 6)
+    chain_id, address, nonce, parity, r, s = rlp.to_list(raw, 6)
     return Authorization(
         rlp.to_int(chain_id),
-        Address(rlp.to_bytes(at, 20)),
+        Address(rlp.to_bytes(address, 20)),
         rlp.to_int(nonce, 8),
         rlp.to_int(parity, 1),
         rlp.to_int(r),

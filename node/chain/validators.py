@@ -17,7 +17,7 @@ from chandlery.node.primitives.secp256k1 import PrivateKey, SignatureError, reco
 from chandlery.node.primitives.types import Address, Hash32, Signature, hash32
 
 
-def faulty_max(n: int) -> int:
+def max_faulty(n: int) -> int:
     """Return f, the number of Byzantine validators that a set of `n` tolerates."""
     return (n - 1) // 3
 
@@ -27,7 +27,7 @@ def quorum(n: int) -> int:
     return -(-2 * n // 3)
 
 
-def digest_of(addresses: Iterable[Address]) -> Hash32:
+def validator_set_hash(addresses: Iterable[Address]) -> Hash32:
     """Return the Keccak-256 hash of the concatenated addresses."""
     return keccak256(b"".join(addresses))
 
@@ -50,7 +50,9 @@ class ValidatorSet:
         object.__setattr__(self, "quorum", quorum(len(self.addresses)))
 
     @classmethod
-    def of(cls, addresses: "list[Address] | tuple[Address, ...]") -> "ValidatorSet":
+    def from_addresses(
+        cls, addresses: "list[Address] | tuple[Address, ...]"
+    ) -> "ValidatorSet":
         """Return the set of `addresses`. Raises ValueError if empty or duplicated."""
         return cls(tuple(sorted(addresses)))
 
@@ -61,16 +63,16 @@ class ValidatorSet:
         return address in self.members
 
     @property
-    def faulty_max(self) -> int:
+    def max_faulty(self) -> int:
         """The number of faulty validators tolerated."""
-        return faulty_max(len(self.addresses))
+        return max_faulty(len(self.addresses))
 
     @property
     def digest(self) -> Hash32:
         """The hash of this validator set. A header's `extra_data` holds this hash for
         the set that signs the next block.
         """
-        return digest_of(self.addresses)
+        return validator_set_hash(self.addresses)
 
     def proposer(self, parent_coinbase: Address, round_: int) -> Address:
         """Return the validator that proposes a block in consensus round `round_`.
@@ -79,23 +81,25 @@ class ValidatorSet:
         validator with the next higher address proposes, even if the previous proposer
         has left the set. Each later round moves on by one validator, wrapping around.
         """
-        at = bisect_left(self.addresses, parent_coinbase)
+        index = bisect_left(self.addresses, parent_coinbase)
         if parent_coinbase in self.members:
-            at += 1
-        return self.addresses[(at + round_) % len(self.addresses)]
+            index += 1
+        return self.addresses[(index + round_) % len(self.addresses)]
 
-    def skipped(self, parent_coinbase: Address, coinbase: Address) -> list[Address]:
+    def skipped_proposers(
+        self, parent_coinbase: Address, coinbase: Address
+    ) -> list[Address]:
         """Return the validators that missed their turn to propose a block. `coinbase`
         is the block's actual proposer, and `parent_coinbase` is the previous block's.
         """
         missed: list[Address] = []
         if coinbase in self.members:
-            while (turn := self.proposer(parent_coinbase, len(missed))) != coinbase:
-                missed.append(turn)
+            while (proposer := self.proposer(parent_coinbase, len(missed))) != coinbase:
+                missed.append(proposer)
         return missed
 
 
-DOMAIN = b"chandlery/qbft/1"
+SIGNING_DOMAIN = b"chandlery/qbft/1"
 
 
 class MessageCode(IntEnum):
@@ -113,10 +117,10 @@ class MessageCode(IntEnum):
 class SigningDomain:
     """Binds consensus signatures to one chain and one message type.
 
-    A validator signs keccak(rlp([DOMAIN, chain id, genesis hash, code, payload])). Its
-    signature therefore cannot be reused on another chain, for another type of message,
-    or for a transaction. A validator's signature of a COMMIT message is called its seal
-    of the block.
+    A validator signs keccak(rlp([SIGNING_DOMAIN, chain id, genesis hash, code,
+    payload])). Its signature therefore cannot be reused on another chain, for another
+    type of message, or for a transaction. A validator's signature of a COMMIT message
+    is called its seal of the block.
     """
 
     chain_id: int
@@ -125,7 +129,7 @@ class SigningDomain:
     """The encoded prefix that every signed message on this chain shares."""
 
     def __post_init__(self) -> None:
-        parts = [DOMAIN, rlp.from_int(self.chain_id), self.genesis_hash]
+        parts = [SIGNING_DOMAIN, rlp.from_int(self.chain_id), self.genesis_hash]
         object.__setattr__(self, "_head", b"".join(map(rlp.encode, parts)))
 
     def digest(self, code: MessageCode, payload: bytes) -> Hash32:
@@ -152,7 +156,7 @@ class Signer(Protocol):
 class Verifier(Protocol):
     """Recovers the address that made a signature."""
 
-    def recover(self, digest: Hash32, signature: bytes) -> Address:
+    def recover_senders(self, digest: Hash32, signature: bytes) -> Address:
         """Return the signer. Raises node.primitives.secp256k1.SignatureError."""
         ...
 
@@ -165,14 +169,14 @@ class Secp256k1Verifier:
     """
 
     def __init__(self, likely: Address | None = None) -> None:
-        self._likely = likely
+        self._likely_signer = likely
 
-    def recover(self, digest: Hash32, signature: bytes) -> Address:
+    def recover_senders(self, digest: Hash32, signature: bytes) -> Address:
         """Return the address that signed `digest`. Raises SignatureError."""
-        return recover(digest, signature, self._likely)
+        return recover(digest, signature, self._likely_signer)
 
 
-def signer_of(secret: bytes) -> Signer:
+def signer_from_secret(secret: bytes) -> Signer:
     """Return a secp256k1 signer for `secret`. Raises ValueError for an invalid key."""
     return PrivateKey(secret)
 
@@ -217,14 +221,14 @@ class CommitCertificate:
         if len(data) > MAX_CERTIFICATE_BYTES:
             raise rlp.RlpError(f"longer than {MAX_CERTIFICATE_BYTES} bytes")
         height, round_, digest, seals = rlp.to_list(rlp.decode(data), 4)
-        raws = rlp.to_list(seals)
-        if len(raws) > MAX_SEALS:
+        raw_seals = rlp.to_list(seals)
+        if len(raw_seals) > MAX_SEALS:
             raise rlp.RlpError(f"more than {MAX_SEALS} seals")
         return cls(
             rlp.to_int(height, 8),
             rlp.to_int(round_, 8),
             hash32(rlp.to_bytes(digest, 32)),
-            tuple(Signature(rlp.to_bytes(raw, 65)) for raw in raws),
+            tuple(Signature(rlp.to_bytes(raw, 65)) for raw in raw_seals),
         )
 
 
@@ -233,7 +237,7 @@ def commit_payload(height: int, round_: int, digest: Hash32) -> bytes:
     return rlp.encode([rlp.from_int(height), rlp.from_int(round_), digest])
 
 
-def signers_of(
+def recover_signers(
     certificate: CommitCertificate, domain: SigningDomain, verifier: Verifier
 ) -> list[Address]:
     """Return the address behind each signature in the certificate, in order. Raises
@@ -242,7 +246,7 @@ def signers_of(
     payload = commit_payload(certificate.height, certificate.round, certificate.digest)
     signed = domain.digest(MessageCode.COMMIT, payload)
     try:
-        return [verifier.recover(signed, seal) for seal in certificate.seals]
+        return [verifier.recover_senders(signed, seal) for seal in certificate.seals]
     except SignatureError as error:
         raise CertificateError(f"a seal is not a valid signature: {error}") from error
 
@@ -259,12 +263,14 @@ def validate_certificate(
     """
     if len(certificate.seals) > len(validators):
         raise CertificateError("more seals than validators")
-    signers = signers_of(certificate, domain, verifier)
+    signers = recover_signers(certificate, domain, verifier)
     if len(set(signers)) != len(signers):
         raise CertificateError("a validator sealed twice")
-    strangers = _strangers(signers, validators)
-    if strangers:
-        raise CertificateError(f"sealed by 0x{strangers[0].hex()}, not a validator")
+    non_validators = _non_validators(signers, validators)
+    if non_validators:
+        raise CertificateError(
+            f"sealed by 0x{non_validators[0].hex()}, not a validator"
+        )
     if len(signers) < validators.quorum:
         raise CertificateError(
             f"no quorum: only {len(signers)} seals for {len(validators)} validators"
@@ -272,16 +278,18 @@ def validate_certificate(
     return signers
 
 
-def _strangers(signers: Iterable[Address], validators: ValidatorSet) -> list[Address]:
+def _non_validators(
+    signers: Iterable[Address], validators: ValidatorSet
+) -> list[Address]:
     return [signer for signer in signers if signer not in validators]
 
 
-CONTINUED = b"chandlery/continued/1"
-MINIMUM_SLOT = 65
+CONTINUATION_DOMAIN = b"chandlery/continued/1"
+MIN_VALIDATORS_SLOT = 65
 """The validator contract's storage slot for the minimum number of validators. A restart
 of the chain after a loss of validator keys resets this minimum to 1.
 """
-RECORD_SLOT = int.from_bytes(keccak256(CONTINUED), "big")
+CONTINUATION_SLOT = int.from_bytes(keccak256(CONTINUATION_DOMAIN), "big")
 """The validator contract's storage slot for the hash of the latest `Continuation`. A
 `Continuation` records a restart of the chain after a loss of validator keys.
 """
@@ -320,7 +328,7 @@ class Continuation:
         """
         block = [self.genesis_hash, rlp.from_int(self.height), self.parent]
         members = [*self.validators.addresses, b"", *self.lost]
-        return keccak256(rlp.encode([CONTINUED, *block, *members]))
+        return keccak256(rlp.encode([CONTINUATION_DOMAIN, *block, *members]))
 
     @property
     def storage(self) -> dict[int, int]:
@@ -328,9 +336,13 @@ class Continuation:
         validators. The first block after the chain's restart writes these values.
         """
         members = [int.from_bytes(who, "big") for who in self.validators.addresses]
-        words = [len(members), *members, *(0 for _ in self.lost)]
+        slot_values = [len(members), *members, *(0 for _ in self.lost)]
         record = int.from_bytes(self.digest, "big")
-        return {**dict(enumerate(words)), MINIMUM_SLOT: 1, RECORD_SLOT: record}
+        return {
+            **dict(enumerate(slot_values)),
+            MIN_VALIDATORS_SLOT: 1,
+            CONTINUATION_SLOT: record,
+        }
 
     def to_json(self) -> dict[str, Any]:
         """Return the record as it appears in the genesis file."""
@@ -360,13 +372,15 @@ def continuation_after(
     storefront/pages/static/chain/finality.js.
     """
     lost = tuple(who for who in members.addresses if who not in left)
-    is_rest = len(left) + len(lost) == len(members) and len(left) < members.quorum
-    if block.extra_data != members.digest or not is_rest:
+    is_valid_split = (
+        len(left) + len(lost) == len(members) and len(left) < members.quorum
+    )
+    if block.extra_data != members.digest or not is_valid_split:
         return None
     return Continuation(genesis_hash, block.number, block.digest, left, lost)
 
 
-def successors(
+def continuing_validators(
     continued: Sequence[Continuation], height: int, digest: Hash32
 ) -> ValidatorSet | None:
     """Return the validators that restarted the chain after the given block, or None if
@@ -375,9 +389,9 @@ def successors(
     `continued` lists the chain's restarts. `height` and `digest` are the block's number
     and hash.
     """
-    for one in continued:
-        if (one.height, one.parent) == (height, digest):
-            return one.validators
+    for continuation in continued:
+        if (continuation.height, continuation.parent) == (height, digest):
+            return continuation.validators
     return None
 
 
@@ -392,7 +406,7 @@ def signers_between(
     two blocks, return the validators of the last such restart. Otherwise return
     `signers`.
     """
-    for one in continued:
-        if above <= one.height < number:
-            signers = one.validators
+    for continuation in continued:
+        if above <= continuation.height < number:
+            signers = continuation.validators
     return signers

@@ -18,9 +18,11 @@ def add_node_argument(parser: argparse.ArgumentParser) -> None:
     """Add the node to query, as a positional argument `url` or as `--rpc`."""
     from chandlery.common.node_urls import URL_HELP
 
-    either = parser.add_mutually_exclusive_group()
-    either.add_argument("url", nargs="?", metavar="URL|DIR", help=URL_HELP)
-    either.add_argument("--rpc", metavar="URL|DIR", help="the same, as an option")
+    exclusive_group = parser.add_mutually_exclusive_group()
+    exclusive_group.add_argument("url", nargs="?", metavar="URL|DIR", help=URL_HELP)
+    exclusive_group.add_argument(
+        "--rpc", metavar="URL|DIR", help="the same, as an option"
+    )
 
 
 def node_argument(arguments: argparse.Namespace) -> str | None:
@@ -35,7 +37,7 @@ def node_name(text: str) -> str:
     return f"node{name}" if name.isdecimal() else name
 
 
-def add_trust(parser: argparse.ArgumentParser) -> None:
+def add_trust_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options that tell a command what to trust when it verifies proofs.
 
     `--trust` names the genesis file. `--continued` gives a hash printed by `chandlery
@@ -58,7 +60,7 @@ def add_trust(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def trusted(arguments: argparse.Namespace) -> "Genesis":
+def load_trusted_genesis(arguments: argparse.Namespace) -> "Genesis":
     """Load the genesis file named by `--trust`, and attach the `--continued` hashes.
 
     Each hash identifies a record from `chandlery genesis continue`. Such a record
@@ -68,13 +70,13 @@ def trusted(arguments: argparse.Namespace) -> "Genesis":
     from chandlery.common.documents import read_bytes
     from chandlery.node.chain.genesis import MAX_FILE_BYTES, parse_genesis
 
-    accepted = frozenset(map(_record, arguments.continued))
+    accepted = frozenset(map(_parse_continuation_hash, arguments.continued))
     path = arguments.trust
     genesis = parse_genesis(read_bytes(path, MAX_FILE_BYTES), str(path))
     return replace(genesis, accepted=accepted)
 
 
-def _record(text: str) -> "Hash32":
+def _parse_continuation_hash(text: str) -> "Hash32":
     """Parse a `--continued` value: a 32-byte hex hash, which may contain spaces."""
     from chandlery.node.primitives.types import Hash32
 
@@ -97,11 +99,11 @@ def account(text: str) -> "Address":
     except ValueError as error:
         # Text longer than an address may be a private key, so keep it out of the error
         # message.
-        said = f"'{text}'" if len(text) <= 42 else "the value"
-        raise CommandError(f"{said} is not an address: {error}") from None
+        label = f"'{text}'" if len(text) <= 42 else "the value"
+        raise CommandError(f"{label} is not an address: {error}") from None
 
 
-def flag_of(name: str) -> str:
+def flag_name(name: str) -> str:
     """Return the command-line option for a setting, such as --rpc-port for rpc_port."""
     return "--" + name.replace("_", "-")
 
@@ -112,12 +114,16 @@ def check_bounds(flag: str, value: int | None, least: int, most: int) -> None:
         raise CommandError(f"{flag} must be between {least} and {most}, not {value}")
 
 
-def given(arguments: argparse.Namespace, names: Iterable[str]) -> dict[str, Any]:
+def given_arguments(
+    arguments: argparse.Namespace, names: Iterable[str]
+) -> dict[str, Any]:
     """Return the named arguments that have a non-empty, non-zero value."""
     return {name: value for name in names if (value := getattr(arguments, name))}
 
 
-def changed(asked: Mapping[str, Any], there: Mapping[str, Any]) -> str | None:
+def first_changed_setting(
+    asked: Mapping[str, Any], there: Mapping[str, Any]
+) -> str | None:
     """Return the name of the first setting whose value in `asked` differs from its
     value in `there`, or None if all are equal.
 

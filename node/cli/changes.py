@@ -14,29 +14,33 @@ from typing import TYPE_CHECKING, Any
 
 from chandlery.common.commands import (
     CommandError,
-    Exit,
+    ExitCode,
     add_json_flag,
     print_json,
     print_table,
 )
-from chandlery.common.jsonrpc import RpcAnswerError, call
+from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.common.node_urls import rpc_url
-from chandlery.node.app.diagnosis import difference, left_behind, loss
+from chandlery.node.app.diagnosis import (
+    describe_quorum_loss,
+    describe_settings_change,
+    outdated_validators,
+)
 from chandlery.node.app.status_types import (
     Status,
 )
 from chandlery.node.chain.changes import (
     CHANGES_CONTRACT,
-    DEPLOYER,
-    NOTICE,
+    CREATE2_DEPLOYER,
+    MIN_NOTICE_BLOCKS,
+    MIN_WIRE_VERSION_BY_FORK,
     SALT,
-    SINCE_WIRE,
-    Change,
+    SettingsChange,
 )
-from chandlery.node.cli.arguments import add_node_argument, flag_of, node_argument
+from chandlery.node.cli.arguments import add_node_argument, flag_name, node_argument
 from chandlery.node.cli.status import network_status
-from chandlery.node.cli.validators import add_sender
-from chandlery.node.networks.voting import data_of, send, words_of
+from chandlery.node.cli.validators import add_sender_arguments
+from chandlery.node.networks.voting import encode_call_data, send_as_node, split_words
 
 if TYPE_CHECKING:
     from chandlery.node.networks.calibration import Calibration
@@ -81,18 +85,18 @@ def configure(parser: argparse.ArgumentParser) -> None:
     propose.add_argument(
         "--at",
         required=True,
-        type=_when,
+        type=_check_height_argument,
         metavar="HEIGHT",
         help="the first block with the new settings, or +BLOCKS from now; the "
-        f"deciding vote must come at least {NOTICE} blocks earlier",
+        f"deciding vote must come at least {MIN_NOTICE_BLOCKS} blocks earlier",
     )
     for name, (unit, text) in SETTINGS.items():
-        flag = flag_of(name)
+        flag = flag_name(name)
         propose.add_argument(flag, type=int, metavar=unit, help=text)
     propose.add_argument(
         "--hardfork",
         dest="fork",
-        choices=tuple(SINCE_WIRE),
+        choices=tuple(MIN_WIRE_VERSION_BY_FORK),
         help="the hard fork to upgrade to; this cannot be undone",
     )
     propose.set_defaults(run=run_propose)
@@ -110,7 +114,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     withdraw.set_defaults(run=run_withdraw)
     for action in (propose, vote, withdraw):
-        add_sender(action)
+        add_sender_arguments(action)
     for action in (propose, vote):
         action.add_argument(
             "--anyway",
@@ -124,9 +128,9 @@ def run_list(arguments: argparse.Namespace) -> int:
     """Print the current settings, the scheduled change and the open proposals."""
     arguments.url = rpc_url(node_argument(arguments))
     status = _status(arguments.url)
-    coming = status["next_settings"]
+    next_settings = status["next_settings"]
     proposals = [
-        _proposal(word, voters, status)
+        _describe_proposal(word, voters, status)
         for word, voters in _votes_by_proposal(arguments.url).items()
         if _is_open(word, status)
     ]
@@ -134,7 +138,7 @@ def run_list(arguments: argparse.Namespace) -> int:
         print_json(
             {
                 "settings": status["settings"],
-                "next": coming,
+                "next": next_settings,
                 "proposals": proposals,
                 "quorum": status["quorum"],
                 "releases": {
@@ -147,29 +151,37 @@ def run_list(arguments: argparse.Namespace) -> int:
     for name, value in status["settings"].items():
         if name != "height":
             print(f"{name:<24}{value}")
-    if coming:
-        print(f"\nfrom block {coming['height']} on: {_shown(coming, status)}")
+    if next_settings:
+        print(
+            f"\nfrom block {next_settings['height']} on: "
+            f"{_describe_settings(next_settings, status)}"
+        )
     for row in proposals:
-        what = f"proposed for block {row['height']}" if row["height"] else "to withdraw"
+        description = (
+            f"proposed for block {row['height']}" if row["height"] else "to withdraw"
+        )
         count = f"{len(row['voted'])} of {status['quorum']} votes"
-        print(f"\n{what}, {count}: {row['change']}")
+        print(f"\n{description}, {count}: {row['change']}")
         print("  voted: " + ", ".join(row["voted"]))
         if behind := row["left_behind"]:
-            print(f"  would stop: {', '.join(behind)}; {loss(status, behind)}")
+            print(
+                f"  would stop: {', '.join(behind)}; "
+                f"{describe_quorum_loss(status, behind)}"
+            )
     print()
-    _print_releases(status, coming)
+    _print_releases(status, next_settings)
     return 0
 
 
-def _print_releases(status: Status, coming: dict[str, Any] | None) -> None:
+def _print_releases(status: Status, next_settings: dict[str, Any] | None) -> None:
     """Print each validator's software release, and whether the release supports the
     next scheduled change to the chain's settings.
 
     If no change is scheduled, show whether the release supports settings changes in
     general.
     """
-    change = Change.of_json(coming or status["settings"])
-    behind = left_behind(status, change)
+    change = SettingsChange.from_json(next_settings or status["settings"])
+    behind = outdated_validators(status, change)
     rows = [
         (
             row["address"],
@@ -181,22 +193,26 @@ def _print_releases(status: Status, coming: dict[str, Any] | None) -> None:
     print_table(("validator", "release", "can follow"), rows)
     if behind:
         print(f"\nOf {len(rows)} validators {len(behind)} would stop: ", end="")
-        print(loss(status, behind))
+        print(describe_quorum_loss(status, behind))
 
 
 def run_propose(arguments: argparse.Namespace) -> int:
     """Propose new settings by voting for them."""
     arguments.rpc = rpc_url(arguments.rpc, arguments.node)
     status = _status(arguments.rpc)
-    given = {name: getattr(arguments, name) for name in (*SETTINGS, "fork")}
-    named = {name: value for name, value in given.items() if value is not None}
-    height = _height(arguments.at, status["head"]["height"])
-    change = Change.of_json({**status["settings"], **named, "height": height})
-    if not difference(status["settings"], change.to_json(), nothing=""):
+    option_values = {name: getattr(arguments, name) for name in (*SETTINGS, "fork")}
+    new_settings = {
+        name: value for name, value in option_values.items() if value is not None
+    }
+    height = _resolve_height(arguments.at, status["head"]["height"])
+    change = SettingsChange.from_json(
+        {**status["settings"], **new_settings, "height": height}
+    )
+    if not describe_settings_change(status["settings"], change.to_json(), nothing=""):
         raise CommandError(
             "give at least one setting that changes, such as --gas-limit; see --help"
         )
-    if change.fork < (now := Change.of_json(status["settings"])).fork:
+    if change.fork < (now := SettingsChange.from_json(status["settings"])).fork:
         raise CommandError(
             f"the chain already runs {now.fork_name}, and cannot go back to an "
             "earlier hard fork"
@@ -210,21 +226,24 @@ def run_vote(arguments: argparse.Namespace) -> int:
     arguments.rpc = rpc_url(arguments.rpc, arguments.node)
     status = _status(arguments.rpc)
     height, head = arguments.height, status["head"]["height"]
-    wanted = [
-        Change.decode(word)
+    proposals = [
+        SettingsChange.decode(word)
         for word in _votes_by_proposal(arguments.rpc)
         if word != NO_CHANGE
     ]
-    open_ones = [c for c in wanted if c.height > head and height in (None, c.height)]
+    open_ones = [c for c in proposals if c.height > head and height in (None, c.height)]
     if len(open_ones) != 1:
-        told = ", ".join(f"block {change.height}" for change in open_ones) or "none"
+        open_heights = (
+            ", ".join(f"block {change.height}" for change in open_ones) or "none"
+        )
         raise CommandError(
-            f"cannot tell which proposal to vote for (open: {told}); `chandlery "
+            f"cannot tell which proposal to vote for (open: {open_heights}); "
+            "`chandlery "
             "changes list` shows them. If several have the same height, `propose` "
             "the one you want with the same settings",
-            Exit.CHECK_FAILED,
+            ExitCode.CHECK_FAILED,
         )
-    _check_notice(open_ones[0].height, head, Exit.CHECK_FAILED)
+    _check_notice(open_ones[0].height, head, ExitCode.CHECK_FAILED)
     return _vote(arguments, open_ones[0], status)
 
 
@@ -232,38 +251,42 @@ def run_withdraw(arguments: argparse.Namespace) -> int:
     """Vote to keep the current settings."""
     arguments.rpc = rpc_url(arguments.rpc, arguments.node)
     if not _is_deployed(arguments.rpc):
-        raise CommandError("nobody has proposed a change", Exit.CHECK_FAILED)
-    return _send(arguments, NO_CHANGE, "keep the current settings")
+        raise CommandError("nobody has proposed a change", ExitCode.CHECK_FAILED)
+    return _send_vote(arguments, NO_CHANGE, "keep the current settings")
 
 
-def _vote(arguments: argparse.Namespace, change: Change, status: Status) -> int:
+def _vote(arguments: argparse.Namespace, change: SettingsChange, status: Status) -> int:
     if not arguments.anyway:
-        _check_followers(change, status)
+        _check_validator_support(change, status)
         _check_machine(arguments.node, change, status)
     try:
-        word = change.word
+        word = change.storage_word
     except ValueError as error:
         raise CommandError(str(error)) from None
     try:
-        return _send(arguments, word, _shown(change.to_json(), status))
+        return _send_vote(arguments, word, _describe_settings(change.to_json(), status))
     # The vote may have been rejected because the voting deadline has just passed. If
     # so, report the missed deadline instead of the RPC error.
-    except RpcAnswerError:
+    except RpcResponseError:
         head = _status(arguments.rpc)["head"]["height"]
-        _check_notice(change.height, head, Exit.CHECK_FAILED)
+        _check_notice(change.height, head, ExitCode.CHECK_FAILED)
         raise
 
 
-def _send(arguments: argparse.Namespace, word: int, what: str) -> int:
-    data = bytes.fromhex(data_of("want(uint256)")[2:]) + word.to_bytes(32, "big")
-    receipt = send(arguments.rpc, arguments.node, CHANGES_CONTRACT, data, gas=VOTE_GAS)
+def _send_vote(arguments: argparse.Namespace, word: int, description: str) -> int:
+    data = bytes.fromhex(encode_call_data("want(uint256)")[2:]) + word.to_bytes(
+        32, "big"
+    )
+    receipt = send_as_node(
+        arguments.rpc, arguments.node, CHANGES_CONTRACT, data, gas=VOTE_GAS
+    )
     status = _status(arguments.rpc)
-    coming = status["next_settings"]
+    next_settings = status["next_settings"]
     voters = _votes_by_proposal(arguments.rpc).get(word, [])
     if arguments.json:
-        print_json({"receipt": receipt, "next": coming, "votes": len(voters)})
-        return int(Exit.OK)
-    print(f"voted in block {int(receipt['blockNumber'], 16)}: {what}")
+        print_json({"receipt": receipt, "next": next_settings, "votes": len(voters)})
+        return int(ExitCode.OK)
+    print(f"voted in block {int(receipt['blockNumber'], 16)}: {description}")
     decided = len(voters) >= status["quorum"]
     print(
         "decided: `chandlery changes list` shows the result"
@@ -271,31 +294,31 @@ def _send(arguments: argparse.Namespace, word: int, what: str) -> int:
         else f"{len(voters)} of {status['quorum']} votes; the others run: chandlery "
         f"changes {'vote' if word else 'withdraw'} --node DIR"
     )
-    return int(Exit.OK)
+    return int(ExitCode.OK)
 
 
-def _check_followers(change: Change, status: Status) -> None:
+def _check_validator_support(change: SettingsChange, status: Status) -> None:
     """Check that the validators' software supports a change to the chain's settings.
 
     A hard fork needs the support of all validators, and any other change needs a
     quorum. Raises CommandError if there is too little support. Otherwise, print a
     warning about any validators that would stop.
     """
-    behind = left_behind(status, change)
+    behind = outdated_validators(status, change)
     if not behind:
         return
-    told = (
+    warning = (
         f"{', '.join(behind)} would stop at block {change.height}: they run an "
-        f"earlier release, or are not connected to this node; {loss(status, behind)}. "
-        "Upgrade them first"
+        "earlier release, or are not connected to this node; "
+        f"{describe_quorum_loss(status, behind)}. Upgrade them first"
     )
     is_fork = change.fork_name != status["settings"]["fork"]
     if is_fork or len(status["validators"]) - len(behind) < status["quorum"]:
-        raise CommandError(f"{told}, or add --anyway", Exit.CHECK_FAILED)
-    print(told, file=sys.stderr)
+        raise CommandError(f"{warning}, or add --anyway", ExitCode.CHECK_FAILED)
+    print(warning, file=sys.stderr)
 
 
-def _check_machine(node: Path, change: Change, status: Status) -> None:
+def _check_machine(node: Path, change: SettingsChange, status: Status) -> None:
     """Raise CommandError if this machine is too slow for the proposed chain settings.
 
     The speed is checked only if the proposal raises the ratio of block gas limit to
@@ -314,24 +337,24 @@ def _check_machine(node: Path, change: Change, status: Status) -> None:
     factor = load_genesis(node).consensus.round_timeout_cap_factor
     speed = calibrate(load_config(node).executor.kind)
     if problem := machine_problem(change, factor, speed):
-        raise CommandError(problem, Exit.CHECK_FAILED)
+        raise CommandError(problem, ExitCode.CHECK_FAILED)
 
 
-def machine_problem(change: Change, factor: int, speed: "Calibration") -> str:
+def machine_problem(change: SettingsChange, factor: int, speed: "Calibration") -> str:
     """Return an error message if this machine is too slow for the new chain settings,
     or "" if it is fast enough.
 
     The machine must execute a full block in half of the longest consensus round. The
     longest round is the round timeout multiplied by the argument `factor`.
     """
-    most_s = change.round_timeout_ms * factor / 2_000
+    budget_s = change.round_timeout_ms * factor / 2_000
     needed_s = change.gas_limit / speed.gas_per_s
-    if needed_s <= most_s:
+    if needed_s <= budget_s:
         return ""
     return (
         f"a block of {change.gas_limit} gas may take this machine {needed_s:.0f} s, "
-        f"and rounds allow {most_s:.0f} s: choose at most "
-        f"{int(speed.gas_per_s * most_s)}, a longer --round-timeout-ms, or --anyway"
+        f"and rounds allow {budget_s:.0f} s: choose at most "
+        f"{int(speed.gas_per_s * budget_s)}, a longer --round-timeout-ms, or --anyway"
     )
 
 
@@ -341,7 +364,9 @@ def _deploy(arguments: argparse.Namespace) -> None:
         from chandlery.node.chain.contracts import changes_initcode
 
         data = SALT + changes_initcode()
-        send(arguments.rpc, arguments.node, DEPLOYER, data, gas=DEPLOYMENT_GAS)
+        send_as_node(
+            arguments.rpc, arguments.node, CREATE2_DEPLOYER, data, gas=DEPLOYMENT_GAS
+        )
 
 
 def _is_deployed(url: str) -> bool:
@@ -355,7 +380,7 @@ def _status(url: str) -> Status:
     if "settings" not in status:
         raise CommandError(
             f"{url} runs an earlier release, which cannot change settings: upgrade it",
-            Exit.CHECK_FAILED,
+            ExitCode.CHECK_FAILED,
         )
     return status
 
@@ -367,40 +392,53 @@ def _votes_by_proposal(url: str) -> dict[int, list[str]]:
     if not _is_deployed(url):
         return {}
     members = call(url, "qbft_getValidatorsByBlockNumber", "latest")
-    asked = {"to": "0x" + CHANGES_CONTRACT.hex(), "data": data_of("get_wishes()")}
-    found: dict[int, list[str]] = {}
-    words = words_of(call(url, "eth_call", asked, "latest"))[2:]
-    for member, word in zip(members, words, strict=False):
+    call_object = {
+        "to": "0x" + CHANGES_CONTRACT.hex(),
+        "data": encode_call_data("get_wishes()"),
+    }
+    voters: dict[int, list[str]] = {}
+    vote_words = split_words(call(url, "eth_call", call_object, "latest"))[2:]
+    for member, word in zip(members, vote_words, strict=False):
         if int(word, 16) != NO_VOTE:
-            found.setdefault(int(word, 16), []).append(member)
-    return found
+            voters.setdefault(int(word, 16), []).append(member)
+    return voters
 
 
 def _is_open(word: int, status: Status) -> bool:
     """Return whether a proposal is still open for votes. A proposal is closed once it
     has been accepted, or once the chain has reached the height at which it would apply.
     """
-    coming = status["next_settings"]
+    next_settings = status["next_settings"]
     if word == NO_CHANGE:
-        return coming is not None
-    is_decided = coming is not None and word == Change.of_json(coming).word
-    return Change.decode(word).height > status["head"]["height"] and not is_decided
+        return next_settings is not None
+    is_decided = (
+        next_settings is not None
+        and word == SettingsChange.from_json(next_settings).storage_word
+    )
+    return (
+        SettingsChange.decode(word).height > status["head"]["height"] and not is_decided
+    )
 
 
-def _proposal(word: int, voters: list[str], status: Status) -> dict[str, Any]:
-    change = Change.decode(word)
-    told, behind = change.to_json(), left_behind(status, change)
-    what = _shown(told, status)
+def _describe_proposal(word: int, voters: list[str], status: Status) -> dict[str, Any]:
+    change = SettingsChange.decode(word)
+    settings_json, behind = change.to_json(), outdated_validators(status, change)
+    description = _describe_settings(settings_json, status)
     if word == NO_CHANGE:
-        what, behind = "no change", []
-    return {**told, "change": what, "voted": voters, "left_behind": behind}
+        description, behind = "no change", []
+    return {
+        **settings_json,
+        "change": description,
+        "voted": voters,
+        "left_behind": behind,
+    }
 
 
-def _shown(settings: dict[str, Any], status: Status) -> str:
-    return difference(status["settings"], settings)
+def _describe_settings(settings: dict[str, Any], status: Status) -> str:
+    return describe_settings_change(status["settings"], settings)
 
 
-def _when(text: str) -> str:
+def _check_height_argument(text: str) -> str:
     """Check that an argument is a block height or has the form +BLOCKS."""
     if not re.fullmatch(r"\+?[0-9]{1,12}", text.strip()):
         raise argparse.ArgumentTypeError(
@@ -409,23 +447,23 @@ def _when(text: str) -> str:
     return text.strip()
 
 
-def _height(text: str, head: int) -> int:
+def _resolve_height(text: str, head: int) -> int:
     """Convert the value of `--at` to a block height. Raises CommandError if that height
     is too close to the newest block to leave time for voting.
     """
     height = int(text) + (head if text.startswith("+") else 0)
-    _check_notice(height, head, Exit.USAGE)
+    _check_notice(height, head, ExitCode.USAGE)
     return height
 
 
-def _check_notice(height: int, head: int, code: Exit) -> None:
+def _check_notice(height: int, head: int, code: ExitCode) -> None:
     """Raise CommandError if it is too late to vote for a change at block `height`. The
-    deciding vote must come at least `NOTICE` blocks before the change.
+    deciding vote must come at least `MIN_NOTICE_BLOCKS` blocks before the change.
     """
-    if height <= head + NOTICE:
+    if height <= head + MIN_NOTICE_BLOCKS:
         raise CommandError(
             f"block {height} is too soon: the chain is at {head}, and the deciding "
-            f"vote must come {NOTICE} blocks before the change; use `chandlery "
-            "changes propose` with a later block",
+            f"vote must come {MIN_NOTICE_BLOCKS} blocks before the change; use "
+            "`chandlery changes propose` with a later block",
             code,
         )

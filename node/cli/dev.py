@@ -12,15 +12,20 @@ from typing import Any
 
 from chandlery.common.commands import CommandError
 from chandlery.node.chain.hardforks import HARDFORKS, MAX_CODE_BYTES, Hardfork
-from chandlery.node.cli.arguments import changed, check_bounds, flag_of, given
-from chandlery.node.devchain.fork_settings import ForkSettings, with_start
+from chandlery.node.cli.arguments import (
+    check_bounds,
+    first_changed_setting,
+    flag_name,
+    given_arguments,
+)
+from chandlery.node.devchain.fork_settings import ForkSettings, split_url_and_block
 from chandlery.node.networks.mnemonic import read_mnemonic
 
 ETHER = 10**18
 MAX_INT64 = 2**63 - 1
 NO_GAS_LIMIT = 2**53 - 1
 """The largest block gas limit that JavaScript clients can hold in a number."""
-NUMBERS = {
+NUMERIC_OPTIONS = {
     "accounts": (
         ("-a", "--accounts"),
         "N",
@@ -78,15 +83,15 @@ SWITCHES = {
     "print_traces": "log the call tree of every transaction",
     "enable_tx_gas_limit": "cap the gas of a transaction at 16,777,216 (EIP-7825)",
 }
-STATES = {
+STATE_FILE_OPTIONS = {
     "state": "load this state file if it exists, and write it at exit",
     "load_state": "load the accounts in this state file at startup",
     "dump_state": "write the accounts to this state file at exit",
 }
-NAMES = (*NUMBERS, *SWITCHES, *STATES)
+ANVIL_OPTION_NAMES = (*NUMERIC_OPTIONS, *SWITCHES, *STATE_FILE_OPTIONS)
 
 
-FORK_NUMBERS = {
+FORK_NUMERIC_OPTIONS = {
     "block": ("--fork-block", "N", "fork at this block instead of the latest"),
     "chain_id": (
         "--fork-chain-id",
@@ -116,8 +121,8 @@ FORK_SWITCHES = {
     "no_rate_limit": "do not pace retries by the provider's rate limit",
     "no_storage_caching": "do not cache upstream responses on disk",
 }
-HEADER = "--fork-header"
-TRANSACTION = "--fork-transaction-hash"
+FORK_HEADER_FLAG = "--fork-header"
+FORK_TRANSACTION_FLAG = "--fork-transaction-hash"
 TOKEN_BYTES = 24
 TOKEN_VARIABLE = "CHANDLERY_RPC_TOKEN"
 CHAIN_ID_MAX = 2**63 - 37  # EIP-2294 sets this maximum chain id.
@@ -136,21 +141,21 @@ DEV_CHAIN_ONLY = (
     *("compat", "block_time", "no_mining", "allow_host"),
     *("cors", "gas_limit", "sources", "timestamps", "code_size_limit", "fork_url"),
     *("derivation_path", "clock"),
-    *NAMES,
+    *ANVIL_OPTION_NAMES,
 )
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery dev`."""
     parser.description = "Run a dev chain with ten funded accounts and instant mining."
-    _add_server(parser)
+    _add_server_arguments(parser)
     parser.add_argument(
         "--chain-id",
         type=int,
         help="the chain id (default: 31337, or the forked chain's)",
     )
-    _add_rules(parser)
-    _add_accounts(parser)
+    _add_hardfork_arguments(parser)
+    _add_account_arguments(parser)
     parser.add_argument(
         "--executor",
         choices=("auto", "native", "pyevm"),
@@ -167,7 +172,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         type=Path,
         help="store the chain in this directory, and resume it from there",
     )
-    _add_sealing(parser)
+    _add_mining_arguments(parser)
     parser.add_argument(
         "--validators",
         type=int,
@@ -192,7 +197,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(run=run)
 
 
-def _add_server(parser: argparse.ArgumentParser) -> None:
+def _add_server_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments for the JSON-RPC server."""
     parser.add_argument(
         "--host",
@@ -225,7 +230,7 @@ def _add_server(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_accounts(parser: argparse.ArgumentParser) -> None:
+def _add_account_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments that select the keys of the funded accounts."""
     parser.add_argument(
         "-m",
@@ -247,7 +252,7 @@ def _fork_name(text: str) -> str:
     return aliases.get(text.lower(), text.lower())
 
 
-def _add_rules(parser: argparse.ArgumentParser) -> None:
+def _add_hardfork_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments for the hard fork and for the gas and code size limits."""
     gas = parser.add_mutually_exclusive_group()
     gas.add_argument(
@@ -284,7 +289,7 @@ def _add_rules(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_sealing(parser: argparse.ArgumentParser) -> None:
+def _add_mining_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments for mining and timestamps."""
     sealing = parser.add_mutually_exclusive_group()
     sealing.add_argument(
@@ -319,13 +324,13 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.validators is not None:
         return _run_network(arguments)
     from chandlery.node.config import RpcConfig
-    from chandlery.node.devchain.accounts import MNEMONIC
+    from chandlery.node.devchain.accounts import DEFAULT_MNEMONIC
     from chandlery.node.devchain.node import (
         CHAIN_ID,
         GAS_LIMIT,
-        RISING,
+        RISING_TIMESTAMPS,
         DevSettings,
-        dev_rpc,
+        dev_rpc_config,
     )
     from chandlery.node.devchain.serving import run_dev
     from chandlery.node.devchain.sources.project import Sources
@@ -333,14 +338,14 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.block_time is not None and arguments.block_time <= 0:
         raise CommandError("--block-time must be a number of seconds above 0")
     _check(arguments)
-    mnemonic = read_mnemonic(arguments.mnemonic) or MNEMONIC
-    _check_is_same(arguments, mnemonic)
+    mnemonic = read_mnemonic(arguments.mnemonic) or DEFAULT_MNEMONIC
+    _check_matches_saved_chain(arguments, mnemonic)
     settings = DevSettings(
         chain_id=arguments.chain_id or CHAIN_ID,
         executor=arguments.executor or "auto",
         block_time_s=arguments.block_time or 0.0,
         automine=not arguments.no_mining,
-        timestamps=arguments.timestamps or RISING,
+        timestamps=arguments.timestamps or RISING_TIMESTAMPS,
         clock=arguments.clock or "wall",
         gas_limit=arguments.gas_limit or GAS_LIMIT,
         hardfork=arguments.hardfork,
@@ -352,10 +357,10 @@ def run(arguments: argparse.Namespace) -> int:
         fork=fork_settings(arguments),
         sources=Sources.read(arguments.sources),
         **anvil_settings(arguments),
-        rpc=dev_rpc(
+        rpc=dev_rpc_config(
             host=arguments.host,
             port=arguments.port,
-            token=_token_for(arguments.host),
+            token=_bearer_token(arguments.host),
             allowed_hosts=(
                 *RpcConfig().allowed_hosts,
                 arguments.host,
@@ -367,9 +372,9 @@ def run(arguments: argparse.Namespace) -> int:
     return run_dev(settings, arguments.quiet, *state_files(arguments))
 
 
-def _origins(given: list[str]) -> tuple[str, ...]:
+def _origins(configured: list[str]) -> tuple[str, ...]:
     """Return the CORS origins, splitting any comma-separated lists."""
-    parts = [part.strip() for text in given for part in text.split(",")]
+    parts = [part.strip() for text in configured for part in text.split(",")]
     return tuple(part for part in parts if part)
 
 
@@ -380,10 +385,10 @@ def _check(arguments: argparse.Namespace) -> None:
     check_bounds("--gas-limit", arguments.gas_limit, 21_000, MAX_INT64)
     size = arguments.code_size_limit
     check_bounds("--code-size-limit", size, 1, MAX_TRANSACTION_BYTES)
-    _path_of(arguments)
+    _derivation_path(arguments)
 
 
-def _path_of(arguments: argparse.Namespace) -> tuple[int, ...]:
+def _derivation_path(arguments: argparse.Namespace) -> tuple[int, ...]:
     from chandlery.node.devchain.accounts import parse_path
 
     try:
@@ -392,20 +397,20 @@ def _path_of(arguments: argparse.Namespace) -> tuple[int, ...]:
         raise CommandError(f"--derivation-path: {error}") from None
 
 
-def _check_is_same(arguments: argparse.Namespace, mnemonic: str) -> None:
+def _check_matches_saved_chain(arguments: argparse.Namespace, mnemonic: str) -> None:
     """Raise CommandError for an option that conflicts with the chain in --dir."""
     from chandlery.node.devchain.accounts import derive_accounts
     from chandlery.node.devchain.journal import Journal
 
-    asked = given(arguments, FIXED_SETTINGS)
+    requested = given_arguments(arguments, FIXED_SETTINGS)
     if arguments.enable_tx_gas_limit:
-        asked["enable_tx_gas_limit"] = True
-    journal = Journal.open(arguments.dir) if asked and arguments.dir else None
+        requested["enable_tx_gas_limit"] = True
+    journal = Journal.open(arguments.dir) if requested and arguments.dir else None
     if journal is None or (genesis := journal.genesis) is None:
         return
-    [first] = derive_accounts(mnemonic, 1, _path_of(arguments))
+    [first] = derive_accounts(mnemonic, 1, _derivation_path(arguments))
     is_known = first.address in genesis.alloc
-    there = {
+    existing = {
         "chain_id": genesis.chain_id,
         "gas_limit": genesis.consensus.gas_limit,
         "mnemonic": arguments.mnemonic if is_known else None,
@@ -414,15 +419,15 @@ def _check_is_same(arguments: argparse.Namespace, mnemonic: str) -> None:
         "hardfork": genesis.consensus.rules.fork.label,
         "code_size_limit": genesis.consensus.rules.max_code_bytes,
     }
-    if name := changed(asked, there):
+    if name := first_changed_setting(requested, existing):
         raise CommandError(
-            f"the chain in {arguments.dir} was created with another {flag_of(name)}, "
-            f"which cannot be changed: leave out {flag_of(name)}, or use a new "
+            f"the chain in {arguments.dir} was created with another {flag_name(name)}, "
+            f"which cannot be changed: leave out {flag_name(name)}, or use a new "
             "directory"
         )
 
 
-def _token_for(host: str) -> str:
+def _bearer_token(host: str) -> str:
     """Return the bearer token that JSON-RPC clients must send, or "" for none.
 
     The token comes from the environment. If it is not set there and `host` is not a
@@ -430,18 +435,20 @@ def _token_for(host: str) -> str:
     """
     from chandlery.node.rpc.access import is_loopback
 
-    given = os.environ.get(TOKEN_VARIABLE, "")
-    return given or ("" if is_loopback(host) else secrets.token_urlsafe(TOKEN_BYTES))
+    env_token = os.environ.get(TOKEN_VARIABLE, "")
+    return env_token or (
+        "" if is_loopback(host) else secrets.token_urlsafe(TOKEN_BYTES)
+    )
 
 
 def _run_network(arguments: argparse.Namespace) -> int:
-    from chandlery.node.chain.hardforks import FORKS
-    from chandlery.node.devchain.accounts import MNEMONIC
+    from chandlery.node.chain.hardforks import NETWORK_FORKS
+    from chandlery.node.devchain.accounts import DEFAULT_MNEMONIC
     from chandlery.node.devchain.node import CHAIN_ID
     from chandlery.node.devchain.validators import (
         network_plan,
-        on_host,
         run_network,
+        with_host,
     )
     from chandlery.node.networks.planning import check_matches, plan_network
     from chandlery.node.networks.settings import read_settings
@@ -449,13 +456,14 @@ def _run_network(arguments: argparse.Namespace) -> int:
     _check(arguments)
     for name in DEV_CHAIN_ONLY:
         if getattr(arguments, name):
-            flag = flag_of(name)
+            flag = flag_name(name)
             raise CommandError(
                 f"{flag} is for the dev chain; --validators runs a real network"
             )
-    if arguments.hardfork not in (None, *FORKS):
+    if arguments.hardfork not in (None, *NETWORK_FORKS):
         raise CommandError(
-            f"a network must start with {' or '.join(FORKS)}, because it needs their "
+            f"a network must start with {' or '.join(NETWORK_FORKS)}, because it needs "
+            "their "
             f"system contracts: --hardfork {arguments.hardfork} is for the dev chain"
         )
     plan = network_plan(
@@ -463,26 +471,26 @@ def _run_network(arguments: argparse.Namespace) -> int:
         arguments.chain_id or CHAIN_ID,
         arguments.port,
         arguments.executor or "auto",
-        read_mnemonic(arguments.mnemonic) or MNEMONIC,
+        read_mnemonic(arguments.mnemonic) or DEFAULT_MNEMONIC,
     )
     names = ("validators", "chain_id", "hardfork", "executor")
-    settings = read_settings(None, given(arguments, names), flag_of)
+    settings = read_settings(None, given_arguments(arguments, names), flag_name)
     if arguments.dir is not None and (arguments.dir / "descriptor.json").exists():
         check_matches(arguments.dir, settings)
     plan = plan_network(settings, plan)
-    return run_network(on_host(plan, arguments.host), arguments.dir)
+    return run_network(with_host(plan, arguments.host), arguments.dir)
 
 
 def add_anvil_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options that anvil has for the initial state, mining and state dumps."""
     group = parser.add_argument_group("other anvil options")
-    for name, (flags, unit, *_, text) in NUMBERS.items():
+    for name, (flags, unit, *_, text) in NUMERIC_OPTIONS.items():
         group.add_argument(*flags, type=int, dest=name, metavar=unit, help=text)
     for name, text in SWITCHES.items():
-        flag = flag_of(name)
+        flag = flag_name(name)
         group.add_argument(flag, action="store_true", help=text)
-    for name, text in STATES.items():
-        flag = flag_of(name)
+    for name, text in STATE_FILE_OPTIONS.items():
+        flag = flag_name(name)
         group.add_argument(flag, type=Path, metavar="FILE", help=text)
     group.add_argument(
         "--steps-tracing",
@@ -509,16 +517,16 @@ def anvil_settings(arguments: argparse.Namespace) -> dict[str, Any]:
 
     Raises CommandError for invalid or conflicting options.
     """
-    found: dict[str, Any] = {}
-    for name, (flags, _, least, most, _) in NUMBERS.items():
+    settings: dict[str, Any] = {}
+    for name, (flags, _, minimum, maximum, _) in NUMERIC_OPTIONS.items():
         value = getattr(arguments, name)
         flag = flags[-1] if name == "accounts" else flags[0]
-        check_bounds(flag, value, least, most)
+        check_bounds(flag, value, minimum, maximum)
         if value is not None:
-            found[name] = value
-    if "balance" in found:
-        found["balance"] *= ETHER
-    found |= {name: True for name in SWITCHES if getattr(arguments, name)}
+            settings[name] = value
+    if "balance" in settings:
+        settings["balance"] *= ETHER
+    settings |= {name: True for name in SWITCHES if getattr(arguments, name)}
     if arguments.mixed_mining and not arguments.block_time:
         raise CommandError("--mixed-mining needs --block-time")
     if arguments.dir and (arguments.number or arguments.accounts or arguments.state):
@@ -531,7 +539,7 @@ def anvil_settings(arguments: argparse.Namespace) -> dict[str, Any]:
             "--state replaces --load-state and --dump-state: give only --state, or "
             "only those two"
         )
-    return found
+    return settings
 
 
 def state_files(arguments: argparse.Namespace) -> tuple[Path | None, Path | None]:
@@ -559,26 +567,26 @@ def add_fork_arguments(parser: argparse.ArgumentParser) -> None:
         help="fork the chain of this node; URL@N also selects the block",
     )
     defaults = {f.name: f.default for f in fields(ForkSettings)}
-    for name, (flag, unit, text) in FORK_NUMBERS.items():
+    for name, (flag, unit, text) in FORK_NUMERIC_OPTIONS.items():
         flags = _with_alias(name, flag)
         note = f" (default: {defaults[name]})" if defaults[name] else ""
         group.add_argument(
             *flags, type=int, dest=f"fork_{name}", metavar=unit, help=text + note
         )
     group.add_argument(
-        TRANSACTION,
+        FORK_TRANSACTION_FLAG,
         metavar="HASH",
         help="fork right after this transaction, by re-executing its block up to it",
     )
     group.add_argument(
-        HEADER,
+        FORK_HEADER_FLAG,
         action="append",
         dest="fork_headers",
         metavar="HEADER",
         help='send this "Name: value" header with each upstream request (repeatable)',
     )
     for name, text in FORK_SWITCHES.items():
-        flags = _with_alias(name, flag_of(name))
+        flags = _with_alias(name, flag_name(name))
         group.add_argument(*flags, action="store_true", help=text)
 
 
@@ -591,29 +599,31 @@ def fork_settings(arguments: argparse.Namespace) -> ForkSettings | None:
 
     Raises CommandError or ForkRefused.
     """
-    given: dict[str, Any] = {}
-    for name, (flag, _, _) in FORK_NUMBERS.items():
+    settings: dict[str, Any] = {}
+    for name, (flag, _, _) in FORK_NUMERIC_OPTIONS.items():
         value = getattr(arguments, f"fork_{name}")
         if value is not None and not 0 <= value <= MAX_INT64:
             raise CommandError(f"{flag} must be a whole number of at least 0")
         if value is not None:
-            given[name] = value
+            settings[name] = value
     if arguments.fork_transaction_hash is not None:
-        given["transaction_hash"] = arguments.fork_transaction_hash.strip()
+        settings["transaction_hash"] = arguments.fork_transaction_hash.strip()
     if arguments.fork_url is None:
         flags = [
-            FORK_NUMBERS[name][0] if name in FORK_NUMBERS else TRANSACTION
-            for name in given
+            FORK_NUMERIC_OPTIONS[name][0]
+            if name in FORK_NUMERIC_OPTIONS
+            else FORK_TRANSACTION_FLAG
+            for name in settings
         ]
-        flags += [HEADER] if arguments.fork_headers else []
-        flags += [flag_of(n) for n in FORK_SWITCHES if getattr(arguments, n)]
+        flags += [FORK_HEADER_FLAG] if arguments.fork_headers else []
+        flags += [flag_name(n) for n in FORK_SWITCHES if getattr(arguments, n)]
         if flags:
             raise CommandError(f"{flags[0]} needs --fork-url")
         return None
     if arguments.no_rate_limit:
-        given["compute_units_per_second"] = 0
+        settings["compute_units_per_second"] = 0
     return ForkSettings(
-        **with_start({"url": arguments.fork_url, **given}),
+        **split_url_and_block({"url": arguments.fork_url, **settings}),
         headers=tuple(arguments.fork_headers or ()),
         own_chain_id=arguments.chain_id,
         caches=not arguments.no_storage_caching,

@@ -16,8 +16,8 @@ from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Any
 
-from chandlery.common.commands import CommandError, Exit, add_json_flag, print_json
-from chandlery.node.cli.arguments import account, flag_of
+from chandlery.common.commands import CommandError, ExitCode, add_json_flag, print_json
+from chandlery.node.cli.arguments import account, flag_name
 
 if TYPE_CHECKING:
     from chandlery.node.chain.genesis import Genesis
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from chandlery.node.primitives.types import Address
 
 
-TIMERS = ("empty_block_period_ms", "min_block_interval_ms", "round_timeout_ms")
-LIMITS = {"gas_limit": 21_000, **dict.fromkeys(TIMERS, 1)}
+TIMER_SETTINGS = ("empty_block_period_ms", "min_block_interval_ms", "round_timeout_ms")
+OPTION_MINIMUMS = {"gas_limit": 21_000, **dict.fromkeys(TIMER_SETTINGS, 1)}
 """The minimum value of each integer option."""
 LIMIT_HELP = {
     "gas_limit": "the block gas limit",
@@ -35,7 +35,7 @@ LIMIT_HELP = {
     "round_timeout_ms": "timeout of the first consensus round",
 }
 MAX_START_DELAY_S = 366 * 24 * 3600
-WEI = 10**18
+WEI_PER_ETHER = 10**18
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -87,7 +87,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     _add_consensus_arguments(agree)
     add_json_flag(agree)
     agree.set_defaults(run=run_agree)
-    add(actions)
+    add_continue_command(actions)
 
 
 def _add_consensus_arguments(agree: argparse.ArgumentParser) -> None:
@@ -102,9 +102,9 @@ def _add_consensus_arguments(agree: argparse.ArgumentParser) -> None:
     agree.add_argument(
         "--zero-base-fee", action="store_true", help="make transactions free"
     )
-    for name in LIMITS:
+    for name in OPTION_MINIMUMS:
         unit = "GAS" if name == "gas_limit" else "MS"
-        flag = flag_of(name)
+        flag = flag_name(name)
         agree.add_argument(
             flag,
             type=int,
@@ -115,25 +115,29 @@ def _add_consensus_arguments(agree: argparse.ArgumentParser) -> None:
 
 def run_agree(arguments: argparse.Namespace) -> int:
     """Derive the genesis, install it in the user's node, and print its hash."""
-    from chandlery.node.networks.founding import agree, read_lines, settle
+    from chandlery.node.networks.founding import (
+        build_founding_genesis,
+        install_genesis,
+        parse_founders,
+    )
     from chandlery.node.storage.directory import may_have_signed
 
-    founders = read_lines(arguments.lines)
+    founders = parse_founders(arguments.lines)
     if not 1 <= arguments.chain_id < 2**53:
         raise CommandError("--chain-id must be between 1 and 2^53 - 1")
-    genesis = agree(
+    genesis = build_founding_genesis(
         founders,
-        timestamp_of(arguments.time),
+        parse_timestamp(arguments.time),
         arguments.chain_id,
-        dict(map(_funded, arguments.fund)),
+        dict(map(_parse_funding, arguments.fund)),
         _consensus(arguments),
     )
-    node = arguments.node or _own_node(founders)
+    node = arguments.node or _find_own_node(founders)
     if node is not None:
         _check_is_founder(node, founders)
         # No key can have signed on a chain that has not begun.
         has_begun = genesis.timestamp <= time.time()
-        settle(node, genesis, founders, has_begun and may_have_signed(node))
+        install_genesis(node, genesis, founders, has_begun and may_have_signed(node))
     if arguments.out is not None:
         _write(arguments.out, genesis)
     digest = "0x" + genesis.digest.hex()
@@ -171,24 +175,24 @@ def _print(
         )
 
 
-def timestamp_of(text: str) -> int:
+def parse_timestamp(text: str) -> int:
     """Parse a Unix time, or an ISO 8601 date with a time zone. Raises CommandError."""
     text = text.strip()
     if re.fullmatch("[0-9]{1,18}", text):
         seconds = int(text)
     else:
         try:
-            given = datetime.fromisoformat(text.upper())
+            parsed = datetime.fromisoformat(text.upper())
         except ValueError:
             raise CommandError(
                 "--time must be a date such as 2027-01-31T18:00Z, or seconds since 1970"
             ) from None
-        if given.tzinfo is None:
+        if parsed.tzinfo is None:
             raise CommandError(
                 "--time needs a time zone, because the founders may be in different "
                 f"ones: {text}Z is UTC, and {text}+01:00 is an hour ahead of UTC"
             )
-        seconds = int(given.timestamp())
+        seconds = int(parsed.timestamp())
     if not 0 < seconds < time.time() + MAX_START_DELAY_S:
         raise CommandError("--time is more than a year ahead; are these milliseconds?")
     return seconds
@@ -197,32 +201,32 @@ def timestamp_of(text: str) -> int:
 def _consensus(arguments: argparse.Namespace) -> Any:
     from chandlery.node.chain.genesis import NEW_NETWORK
 
-    given: dict[str, Any] = {}
-    for name, least in LIMITS.items():
+    settings: dict[str, Any] = {}
+    for name, minimum in OPTION_MINIMUMS.items():
         value = getattr(arguments, name)
         if value is not None:
-            if not least <= value < 2**53:
-                flag = flag_of(name)
-                raise CommandError(f"{flag} must be at least {least}")
-            given[name] = value
+            if not minimum <= value < 2**53:
+                flag = flag_name(name)
+                raise CommandError(f"{flag} must be at least {minimum}")
+            settings[name] = value
     return replace(
         NEW_NETWORK,
         zero_base_fee=arguments.zero_base_fee,
         open_to_followers=arguments.open,
-        **given,
+        **settings,
     )
 
 
-def _funded(text: str) -> "tuple[Address, int]":
+def _parse_funding(text: str) -> "tuple[Address, int]":
     address, _, ether = text.partition("=")
-    found = re.fullmatch(r"([0-9]{1,15})(?:\.([0-9]{1,18}))?", ether.strip())
-    if found is None:
+    match = re.fullmatch(r"([0-9]{1,15})(?:\.([0-9]{1,18}))?", ether.strip())
+    if match is None:
         raise CommandError(f"--fund takes ADDRESS=ETHER, such as {address[:42]}=100")
-    fraction = (found[2] or "").ljust(18, "0")
-    return account(address), int(found[1]) * WEI + int(fraction)
+    fraction = (match[2] or "").ljust(18, "0")
+    return account(address), int(match[1]) * WEI_PER_ETHER + int(fraction)
 
 
-def _own_node(founders: "list[Founder]") -> Path | None:
+def _find_own_node(founders: "list[Founder]") -> Path | None:
     """Find the user's node: a directory that holds the key of one of `founders`.
 
     The working directory and its direct subdirectories are searched. Return None if
@@ -231,27 +235,27 @@ def _own_node(founders: "list[Founder]") -> Path | None:
     from chandlery.node.storage.keystore import KEY_FILE, KeyFileError, node_address
 
     members = {founder.address for founder in founders}
-    found = []
+    node_dirs = []
     for key in (Path(KEY_FILE), *sorted(Path().glob(f"*/{KEY_FILE}"))):
         try:
             if key.exists() and node_address(key.parent) in members:
-                found.append(key.parent)
+                node_dirs.append(key.parent)
         except KeyFileError:
             continue  # This file is not a chandlery key file.
-    if len(found) > 1:
-        names = ", ".join(map(str, found))
+    if len(node_dirs) > 1:
+        names = ", ".join(map(str, node_dirs))
         raise CommandError(f"several nodes here are in the lines ({names}): add --node")
-    return found[0] if found else None
+    return node_dirs[0] if node_dirs else None
 
 
 def _check_is_founder(node: Path, founders: "list[Founder]") -> None:
     from chandlery.node.storage.keystore import node_address
 
-    own = node_address(node)
-    if own not in {founder.address for founder in founders}:
+    own_address = node_address(node)
+    if own_address not in {founder.address for founder in founders}:
         raise CommandError(
-            f"the node in {node} (0x{own.hex()}) is not among the lines: add its line, "
-            f"which `chandlery node line {quote(str(node))}` prints"
+            f"the node in {node} (0x{own_address.hex()}) is not among the lines: add "
+            f"its line, which `chandlery node line {quote(str(node))}` prints"
         )
 
 
@@ -275,7 +279,7 @@ Stop this node, make sure that all remaining nodes have the same newest block, a
 this command with --i-understand."""
 
 
-def add(actions: Any) -> None:
+def add_continue_command(actions: Any) -> None:
     """Add the subcommand `chandlery genesis continue`."""
     action = actions.add_parser(
         "continue",
@@ -310,7 +314,7 @@ def run(arguments: argparse.Namespace) -> int:
 
     lost = [account(text) for text in arguments.without]
     if not arguments.i_understand:
-        raise CommandError(CONTINUE_WARNING, Exit.REFUSED_FOR_SAFETY)
+        raise CommandError(CONTINUE_WARNING, ExitCode.REFUSED_FOR_SAFETY)
     record = continue_without(arguments.node, lost)
     if arguments.json:
         print_json({**record.to_json(), "record": f"0x{record.digest.hex()}"})
@@ -318,15 +322,15 @@ def run(arguments: argparse.Namespace) -> int:
     digits = record.digest.hex()
     groups = " ".join(digits[at : at + 4] for at in range(0, len(digits), 4))
     members = ", ".join(f"0x{who.hex()}" for who in record.validators.addresses)
-    where = quote(str(arguments.node))
+    quoted_dir = quote(str(arguments.node))
     print(f"record 0x{digits}\n")
     print(f"Every operator must get the same hash. To read aloud:\n  {groups}\n")
     print(
         f"From block {record.height + 1}, the validators are: {members}.\n"
         "If the hashes differ, someone named other validators or lacks a block. Run "
         "the nodes\nuntil all have the same newest block, stop them, and run this "
-        f"command again.\n\nThen run `chandlery start {where}`. Followers need "
-        f"{where}/genesis.json, and resume\n"
+        f"command again.\n\nThen run `chandlery start {quoted_dir}`. Followers need "
+        f"{quoted_dir}/genesis.json, and resume\n"
         "by running `chandlery join` with it and their directory. Give the record "
         "hash to your\ncustomers: the storefront, `chandlery gateway` and `chandlery "
         "verify` ask for it."

@@ -14,7 +14,7 @@ from shlex import quote
 from typing import TYPE_CHECKING, Any
 
 from chandlery.common.commands import CommandError
-from chandlery.common.endpoints import url_here
+from chandlery.common.endpoints import local_url
 from chandlery.node.cli.node import add_rpc_arguments, rpc_settings
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 TIMEOUT_S = 10.0
 DEFAULT_RPC_PORT = 8545
 DEFAULT_DIRECTORY = "my-node"
-FORMER_DIRECTORY = "node"
+LEGACY_DIRECTORY = "node"
 """The default node directory of earlier releases. `join` still uses this directory if
 it contains a node key.
 """
@@ -93,23 +93,26 @@ def run(arguments: argparse.Namespace) -> int:
     """Create the node if it does not exist, print its URLs, and run it."""
     from chandlery.node.app.main import run_node
     from chandlery.node.config import load_config
-    from chandlery.node.networks.founding import read_lines
-    from chandlery.node.networks.repair import place_in, with_continuations
+    from chandlery.node.networks.founding import parse_founders
+    from chandlery.node.networks.repair import (
+        addresses_for_new_node,
+        with_continuations,
+    )
     from chandlery.node.storage.keystore import node_address
 
     directory: Path = arguments.directory or _default_directory()
-    place = place_in(Path(arguments.genesis), directory)
-    if place is None and not arguments.peer:
+    addresses = addresses_for_new_node(Path(arguments.genesis), directory)
+    if addresses is None and not arguments.peer:
         raise CommandError("give a node to follow with --peer 0x...@HOST:PORT")
-    peers = read_lines(arguments.peer or (place.peers if place else ()))
-    genesis, shop = _genesis(arguments.genesis)
+    peers = parse_founders(arguments.peer or (addresses.peers if addresses else ()))
+    genesis, shop = _load_genesis_source(arguments.genesis)
     genesis = with_continuations(genesis, directory, Path(arguments.genesis))
-    _confirm(genesis, arguments.hash, is_file="://" not in arguments.genesis)
-    _set_up(arguments, directory, place, peers, genesis)
+    _confirm_genesis(genesis, arguments.hash, is_file="://" not in arguments.genesis)
+    _set_up(arguments, directory, addresses, peers, genesis)
     if shop is not None:
         (directory / "shop.json").write_text(json.dumps(shop) + "\n")
     config = load_config(directory)
-    url = url_here(config.rpc.host, config.rpc.port)
+    url = local_url(config.rpc.host, config.rpc.port)
     address = f"0x{node_address(directory).hex()}"
     print(
         f"Your node {address} follows chain {genesis.chain_id}.\n"
@@ -124,7 +127,7 @@ def run(arguments: argparse.Namespace) -> int:
         )
     if arguments.no_start:
         return 0
-    if place is not None and _is_started(Path(arguments.genesis), directory):
+    if addresses is not None and _is_started(Path(arguments.genesis), directory):
         return 0
     print(
         "Ctrl-C stops the node. To start it again: chandlery start "
@@ -137,14 +140,14 @@ def run(arguments: argparse.Namespace) -> int:
 def _set_up(
     arguments: argparse.Namespace,
     directory: Path,
-    place: "NodeAddresses | None",
+    addresses: "NodeAddresses | None",
     peers: "list[Founder]",
     genesis: "Genesis",
 ) -> None:
     """Create whatever the node's directory lacks."""
     from chandlery.node.app.restore import has_blocks, staged_snapshot
     from chandlery.node.cli.snapshots import progress_printer
-    from chandlery.node.networks.founding import settle
+    from chandlery.node.networks.founding import install_genesis
     from chandlery.node.storage.directory import may_have_signed
     from chandlery.node.storage.keystore import KEY_FILE
 
@@ -168,9 +171,9 @@ def _set_up(
             )
         )
         if not (directory / KEY_FILE).exists():
-            _make(arguments, directory, place, peers, key)
+            _create_node(arguments, directory, addresses, peers, key)
         files.write()
-        settle(directory, genesis, peers, may_have_signed(directory))
+        install_genesis(directory, genesis, peers, may_have_signed(directory))
         if staged:
             height = staged.install(distrust_log=False)
             print(
@@ -179,7 +182,7 @@ def _set_up(
                 sep="\n",
             )
     shop = Path(arguments.genesis, "shop.json")
-    if place and shop.exists() and not (directory / shop.name).exists():
+    if addresses and shop.exists() and not (directory / shop.name).exists():
         (directory / shop.name).write_bytes(shop.read_bytes())
 
 
@@ -210,12 +213,14 @@ def _files(
 
     backup = node_files.unpack_files(read_manifest(snapshot).files if snapshot else b"")
     names: set[str] = set()
-    if backup.owner == (key.address if key else node_files.owner_of(directory)):
+    if backup.owner == (key.address if key else node_files.node_address_in(directory)):
         names = set(backup.contents) - {*node_files.KEY_FILES, "genesis.json"}
     elif any(peer.address == backup.owner for peer in peers):
         names = {"shop.json"}
-    chosen = {name: data for name, data in backup.contents.items() if name in names}
-    return node_files.missing_files(chosen, directory)
+    selected_files = {
+        name: data for name, data in backup.contents.items() if name in names
+    }
+    return node_files.missing_files(selected_files, directory)
 
 
 def _is_started(network: Path, directory: Path) -> bool:
@@ -225,41 +230,43 @@ def _is_started(network: Path, directory: Path) -> bool:
     join` must not run this node itself. If the supervisor is running, ask the
     supervisor to start the node now.
     """
-    from chandlery.node.networks.repair import start_in
+    from chandlery.node.networks.repair import register_and_start
 
     if directory.parent.resolve() != network.resolve():
         return False
-    if not start_in(network, directory):
-        where = quote(str(network))
-        print(f"To start it with the other nodes: chandlery network up {where}")
+    if not register_and_start(network, directory):
+        quoted_dir = quote(str(network))
+        print(f"To start it with the other nodes: chandlery network up {quoted_dir}")
     return True
 
 
 def _default_directory() -> Path:
     from chandlery.node.storage.keystore import KEY_FILE
 
-    former = Path(FORMER_DIRECTORY)
+    former = Path(LEGACY_DIRECTORY)
     return former if (former / KEY_FILE).exists() else Path(DEFAULT_DIRECTORY)
 
 
-def _make(
+def _create_node(
     arguments: argparse.Namespace,
     directory: Path,
-    place: "NodeAddresses | None",
+    addresses: "NodeAddresses | None",
     peers: "list[Founder]",
     key: "PrivateKey | None",
 ) -> None:
     """Create the node, choosing free ports where the default ones are unavailable."""
-    from chandlery.common.ports import free_ports, is_taken
+    from chandlery.common.ports import free_ports, is_port_in_use
     from chandlery.node.networks.founding import create_node
 
     settings = rpc_settings(arguments)
-    if place is not None and place.rpc_port:
-        settings.setdefault("rpc.port", place.rpc_port)
+    if addresses is not None and addresses.rpc_port:
+        settings.setdefault("rpc.port", addresses.rpc_port)
     host = settings.get("rpc.host", "127.0.0.1")
-    if "rpc.port" not in settings and is_taken(host, DEFAULT_RPC_PORT):
+    if "rpc.port" not in settings and is_port_in_use(host, DEFAULT_RPC_PORT):
         settings["rpc.port"] = free_ports(1, host)[0]
-    endpoint = arguments.address or (place.endpoint if place else _endpoint(peers))
+    endpoint = arguments.address or (
+        addresses.endpoint if addresses else _endpoint(peers)
+    )
     if endpoint.endswith(":0"):
         host = endpoint.removesuffix(":0")
         endpoint = f"{host}:{free_ports(1, host.strip('[]'))[0]}"
@@ -272,13 +279,13 @@ def _endpoint(peers: "list[Founder]") -> str:
     which the peers see this node.
     """
     from chandlery.node.config import AUTO
-    from chandlery.node.gossip.records import is_near
+    from chandlery.node.gossip.records import is_local_host
 
     hosts = [peer.endpoint.rpartition(":")[0] for peer in peers]
-    return "127.0.0.1:0" if all(map(is_near, hosts)) else AUTO
+    return "127.0.0.1:0" if all(map(is_local_host, hosts)) else AUTO
 
 
-def _genesis(source: str) -> "tuple[Genesis, dict[str, Any] | None]":
+def _load_genesis_source(source: str) -> "tuple[Genesis, dict[str, Any] | None]":
     """Load the genesis from a file or from a node's URL, and return (genesis, shop).
 
     `shop` holds the shop contract's address and deployment block. It is None if the
@@ -292,11 +299,11 @@ def _genesis(source: str) -> "tuple[Genesis, dict[str, Any] | None]":
         path = path / "genesis.json" if path.is_dir() else path
         return parse_genesis(read_bytes(path, MAX_FILE_BYTES), str(path)), None
     node = source.rstrip("/").removesuffix("/genesis.json")
-    found = parse_genesis(_download(f"{node}/genesis.json", MAX_FILE_BYTES), source)
-    return found, _shop(node)
+    genesis = parse_genesis(_download(f"{node}/genesis.json", MAX_FILE_BYTES), source)
+    return genesis, _fetch_shop_config(node)
 
 
-def _shop(node: str) -> dict[str, Any] | None:
+def _fetch_shop_config(node: str) -> dict[str, Any] | None:
     from chandlery.common.documents import parse_json
 
     try:
@@ -307,32 +314,41 @@ def _shop(node: str) -> dict[str, Any] | None:
         return None  # The network has no shop.
 
 
-def _download(url: str, most: int) -> bytes:
-    from chandlery.common.endpoints import endpoint_url, open_url, post
-    from chandlery.common.showing import shown_url
+def _download(url: str, max_bytes: int) -> bytes:
+    from chandlery.common.endpoints import (
+        build_json_request,
+        open_url,
+        parse_endpoint_url,
+    )
+    from chandlery.common.showing import redact_url
 
-    url = endpoint_url(url)
+    url = parse_endpoint_url(url)
     try:
-        with open_url(post(url), TIMEOUT_S) as response:
-            body: bytes = response.read(most + 1)
+        with open_url(build_json_request(url), TIMEOUT_S) as response:
+            body: bytes = response.read(max_bytes + 1)
     except OSError as error:
         reason = getattr(error, "reason", error)
-        raise CommandError(f"{shown_url(url)} cannot be read: {reason}") from None
-    if len(body) > most:
-        raise CommandError(f"{shown_url(url)} is larger than {most:,} bytes")
+        raise CommandError(f"{redact_url(url)} cannot be read: {reason}") from None
+    if len(body) > max_bytes:
+        raise CommandError(f"{redact_url(url)} is larger than {max_bytes:,} bytes")
     return body
 
 
-def _confirm(genesis: "Genesis", given: str | None, is_file: bool) -> None:
+def _confirm_genesis(
+    genesis: "Genesis", expected_hash: str | None, is_file: bool
+) -> None:
     """Check that the genesis is the one that the user expects. Raises CommandError.
 
-    The argument `given` is the expected genesis hash, if the user supplied one. Without
-    it, the user is asked to confirm the hash of a downloaded genesis. The remote node
-    could have served the genesis of another chain.
+    The argument `expected_hash` is the expected genesis hash, if the user supplied one.
+    Without it, the user is asked to confirm the hash of a downloaded genesis. The
+    remote node could have served the genesis of another chain.
     """
     digest = "0x" + genesis.digest.hex()
-    if given is not None:
-        if "".join(given.split()).lower().removeprefix("0x") != genesis.digest.hex():
+    if expected_hash is not None:
+        if (
+            "".join(expected_hash.split()).lower().removeprefix("0x")
+            != genesis.digest.hex()
+        ):
             raise CommandError(f"the genesis has a different hash: {digest}")
         return
     print(f"genesis {digest}")

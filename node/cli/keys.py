@@ -57,11 +57,13 @@ def run_import(arguments: argparse.Namespace) -> int:
     file.
     """
     from chandlery.common.documents import read_text
-    from chandlery.common.keystore import private_key
+    from chandlery.common.keystore import parse_private_key
     from chandlery.node.primitives.secp256k1 import PrivateKey
 
     source: Path = arguments.source
-    return _save(arguments, PrivateKey(private_key(read_text(source), str(source))))
+    return _save(
+        arguments, PrivateKey(parse_private_key(read_text(source), str(source)))
+    )
 
 
 def run_show(arguments: argparse.Namespace) -> int:
@@ -70,37 +72,51 @@ def run_show(arguments: argparse.Namespace) -> int:
     If other users can read the file, this command only warns instead of failing,
     because it signs nothing with the key.
     """
-    from chandlery.common.documents import Exposed, read_bytes
+    from chandlery.common.documents import ExposedSecretError, read_bytes
     from chandlery.common.keystore import read_key
     from chandlery.node.primitives.secp256k1 import PrivateKey
 
     path: Path = arguments.file
     try:
         read_bytes(path, private=True)
-    except Exposed as error:
+    except ExposedSecretError as error:
         print(f"chandlery: {error}", file=sys.stderr)
-    return _print(arguments, PrivateKey(read_key(path, _given, private=False)).address)
+    return _print(
+        arguments, PrivateKey(read_key(path, _read_password, private=False)).address
+    )
 
 
-def _given() -> Sequence[bytes]:
-    from chandlery.common.passwords import ask, from_environment, spellings
+def _read_password() -> Sequence[bytes]:
+    from chandlery.common.passwords import (
+        candidate_encodings,
+        from_environment,
+        prompt_password,
+    )
 
-    given = from_environment()
-    return spellings(ask("password: ")) if given is None else given
+    env_password = from_environment()
+    return (
+        candidate_encodings(prompt_password("password: "))
+        if env_password is None
+        else env_password
+    )
 
 
 def _save(arguments: argparse.Namespace, key: "PrivateKey") -> int:
-    from chandlery.common.passwords import VARIABLE, ask
+    from chandlery.common.passwords import PASSWORD_ENV_VAR, prompt_password
     from chandlery.node.storage.keystore import STRONG_SCRYPT_N, save_key
 
     path: Path = arguments.file
     if path.exists():
         raise CommandError(f"{path} exists; a key file is never overwritten")
-    password = os.environ.get(VARIABLE)
+    password = os.environ.get(PASSWORD_ENV_VAR)
     if not password:
-        password = ask("password: ")
+        password = prompt_password("password: ")
         # Ask twice, because a typo in the password would make the key unusable.
-        if password and sys.stdin.isatty() and ask("repeat the password: ") != password:
+        if (
+            password
+            and sys.stdin.isatty()
+            and prompt_password("repeat the password: ") != password
+        ):
             raise CommandError("the two passwords differ: nothing was written")
     if not password:
         raise CommandError("the password must not be empty")

@@ -10,7 +10,7 @@ from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Any
 
-from chandlery.common.commands import CommandError, Exit, add_json_flag, print_json
+from chandlery.common.commands import CommandError, ExitCode, add_json_flag, print_json
 from chandlery.node.cli.arguments import node_name
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 RECONNECT_TIMEOUT_S = 30.0
 POLL_S = 0.2
-_DURATION = re.compile(r"([0-9]{1,9})|([0-9]{0,9}\.?[0-9]{1,9}) ?(ms|s)")
+_DURATION_PATTERN = re.compile(r"([0-9]{1,9})|([0-9]{0,9}\.?[0-9]{1,9}) ?(ms|s)")
 
 
 def add_link_operations(actions: Any) -> None:
@@ -56,12 +56,12 @@ def add_link_operations(actions: Any) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Change the faults, and return once the nodes' connections reflect them."""
-    from chandlery.common.processes.control import call_control, socket_in
+    from chandlery.common.processes.control import call_control, control_socket_path
     from chandlery.node.networks.link_faults import LinkFaults
     from chandlery.node.networks.supervisor import active_faults
 
     directory: Path = arguments.directory
-    request, socket = _request(arguments), socket_in(directory)
+    request, socket = _request(arguments), control_socket_path(directory)
     if socket.parent != directory:
         raise CommandError(
             f"{arguments.op} works only on a local network; `chandlery bench faults` "
@@ -69,23 +69,25 @@ def run(arguments: argparse.Namespace) -> int:
         )
     rows = call_control(socket, "list", sampled=False)["components"]
     # Trying the request here first makes a mistake in it a usage error.
-    active_faults(directory).after(arguments.op, request, [row["name"] for row in rows])
+    active_faults(directory).apply_request(
+        arguments.op, request, [row["name"] for row in rows]
+    )
     answer = call_control(socket, arguments.op, **request)
     faults = LinkFaults(**answer["faults"])
     stopped = {r["name"]: r["state"] for r in rows if r["state"] in ("paused", "dead")}
     _wait_for_links(directory, faults, answer["routes"], set(stopped))
     if arguments.json:
         print_json({"op": arguments.op, "faults": faults.as_json()})
-        return int(Exit.OK)
+        return int(ExitCode.OK)
     fault = f"chandlery fault {quote(str(directory))}"
-    lines = faults.sentences()
+    lines = faults.describe()
     print("\n".join(lines) or "no partition or delay is active")
     if lines:
         print(f"run `{fault} heal` to end {'them' if lines[1:] else 'it'}")
     for name, state in stopped.items():
         remedy = "resume" if state == "paused" else "restart"
         print(f"{name} is {state} until you run `{fault} {remedy} {name}`")
-    return int(Exit.OK)
+    return int(ExitCode.OK)
 
 
 def _request(arguments: argparse.Namespace) -> dict[str, Any]:
@@ -107,7 +109,7 @@ def read_groups(words: list[str]) -> list[list[str]]:
 
 def read_delay(text: str) -> int:
     """Return a delay in whole milliseconds. Raises CommandError."""
-    if match := _DURATION.fullmatch(text.strip().lower()):
+    if match := _DURATION_PATTERN.fullmatch(text.strip().lower()):
         ms = Decimal(match[1] or match[2]) * (1000 if match[3] == "s" else 1)
         if ms == int(ms):
             return int(ms)
@@ -125,10 +127,10 @@ def _wait_for_links(
     """
     from chandlery.common.timing import wait_until
     from chandlery.node.networks.layout import read_network
-    from chandlery.node.networks.membership import status_of
+    from chandlery.node.networks.membership import node_status
 
-    places = [p for p in read_network(directory) if p.name in routes.keys() - stopped]
-    names = {f"0x{place.address.hex()}": place.name for place in places}
+    nodes = [p for p in read_network(directory) if p.name in routes.keys() - stopped]
+    names = {f"0x{place.address.hex()}": place.name for place in nodes}
 
     def is_settled(name: str, status: dict[str, Any] | None) -> bool:
         if status is None:
@@ -139,16 +141,16 @@ def _wait_for_links(
         for address, other in names.items():
             if (peer := peers.get(address)) is None:
                 is_expected = other != name and {address, status["node"]} <= members
-                if is_expected and not faults.is_cut(name, other):
+                if is_expected and not faults.is_partitioned(name, other):
                     return False
-            elif faults.is_cut(name, other) or not (
+            elif faults.is_partitioned(name, other) or not (
                 peer["inbound"] or relays.get(address) in (None, peer["endpoint"])
             ):
                 return False
         return True
 
     def are_settled() -> bool:
-        return all(is_settled(place.name, status_of(place)) for place in places)
+        return all(is_settled(place.name, node_status(place)) for place in nodes)
 
     try:
         wait_until(are_settled, "the links", RECONNECT_TIMEOUT_S, POLL_S)

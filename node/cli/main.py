@@ -15,11 +15,15 @@ from collections.abc import Callable, Sequence
 from importlib.metadata import EntryPoint, entry_points, version
 from importlib.util import find_spec
 
-from chandlery.common.commands import CommandError, Exit, Parser
-from chandlery.common.showing import shown_error, shown_traceback, shown_without
+from chandlery.common.commands import CommandError, ExitCode, Parser
+from chandlery.common.showing import (
+    format_redacted_error,
+    format_redacted_traceback,
+    redact_arguments,
+)
 
-GROUP = "chandlery.commands"
-PREFIX = "CHANDLERY_"
+ENTRY_POINT_GROUP = "chandlery.commands"
+ENV_PREFIX = "CHANDLERY_"
 SUGGESTED_COMMANDS = {
     "shop demo": "start a candle shop on four validators, to click through",
     "story": "take a guided tour in the browser, on real servers",
@@ -29,7 +33,7 @@ SUGGESTED_COMMANDS = {
     "dev": "run a dev chain for contract tests",
 }
 """The commands that the overview suggests to a new user, with their descriptions."""
-GROUPS = {
+COMMAND_GROUPS = {
     "local networks": ("network", "dev", "shop", "fault", "init", "start"),
     "operating a node": (
         *("node", "genesis", "join", "peers", "validators", "changes"),
@@ -50,13 +54,13 @@ Run = Callable[[argparse.Namespace], int]
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code. Errors print no traceback."""
-    words = list(sys.argv[1:] if argv is None else argv)
+    cli_args = list(sys.argv[1:] if argv is None else argv)
     try:
-        if argv is None and words and words[0] in COMPILED_COMMANDS:
+        if argv is None and cli_args and cli_args[0] in COMPILED_COMMANDS:
             from chandlery.node.compiled.loading import use_compiled
 
             use_compiled()
-        return _dispatch(words)
+        return _dispatch(cli_args)
     except BrokenPipeError:
         # The program reading our output (such as `head`) has exited. That is not an
         # error.
@@ -66,60 +70,66 @@ def main(argv: Sequence[str] | None = None) -> int:
         print("\nchandlery: stopped by Ctrl-C", file=sys.stderr)
         return 128 + signal.SIGINT
     except Exception as error:
-        return _explain(error, words)
+        return _report_error(error, cli_args)
 
 
-def _explain(error: Exception, words: list[str]) -> int:
+def _report_error(error: Exception, cli_args: list[str]) -> int:
     """Print an error and return its exit code. CHANDLERY_DEBUG adds the traceback."""
     if os.environ.get("CHANDLERY_DEBUG"):
-        print(shown_traceback(error, words), file=sys.stderr)
+        print(format_redacted_traceback(error, cli_args), file=sys.stderr)
     exit_code: int | None = getattr(error, "exit_code", None)
     if exit_code is not None:
-        print(f"chandlery: {shown_without(words, str(error))}", file=sys.stderr)
+        print(f"chandlery: {redact_arguments(cli_args, str(error))}", file=sys.stderr)
         return int(exit_code)
     if isinstance(error, OSError):
-        where = f" ({error.filename})" if error.filename else ""
-        print(f"chandlery: {error.strerror or error}{where}", file=sys.stderr)
-        return int(Exit.STORAGE)
+        file_note = f" ({error.filename})" if error.filename else ""
+        print(f"chandlery: {error.strerror or error}{file_note}", file=sys.stderr)
+        return int(ExitCode.STORAGE)
     print(
-        f"chandlery: internal error: {shown_error(error, words)}\n"
+        f"chandlery: internal error: {format_redacted_error(error, cli_args)}\n"
         "Please report it with the output of the same command and CHANDLERY_DEBUG=1.",
         file=sys.stderr,
     )
     return 70  # This is EX_SOFTWARE in sysexits.h.
 
 
-def _dispatch(words: list[str]) -> int:
-    commands = {entry.name: entry for entry in entry_points(group=GROUP)}
-    if not words or words[0] in {"-h", "--help", "help"}:
+def _dispatch(cli_args: list[str]) -> int:
+    commands = {entry.name: entry for entry in entry_points(group=ENTRY_POINT_GROUP)}
+    if not cli_args or cli_args[0] in {"-h", "--help", "help"}:
         _print_overview(commands)
-        return int(Exit.OK if words else Exit.USAGE)
-    if words[0] == "--version":
+        return int(ExitCode.OK if cli_args else ExitCode.USAGE)
+    if cli_args[0] == "--version":
         print(f"chandlery {version('chandlery')}")
-        return int(Exit.OK)
-    name = words[0]
+        return int(ExitCode.OK)
+    name = cli_args[0]
     if name not in commands:
         # Repeat the unknown command in the error only if it is alphabetic. Other text
         # could be a misplaced secret, such as TOKEN=abc.
-        said = f" '{name}'" if name.isalpha() else ""
-        raise CommandError(f"there is no command{said}; {_nearest(name, commands)}")
-    if any(variable.startswith(PREFIX) for variable in os.environ):
+        name_note = f" '{name}'" if name.isalpha() else ""
+        raise CommandError(
+            f"there is no command{name_note}; {_suggest_command(name, commands)}"
+        )
+    if any(variable.startswith(ENV_PREFIX) for variable in os.environ):
         from chandlery.node.config import check_variables  # This import is slow.
 
         check_variables(os.environ)
     parser = _parser(name, commands[name])
-    arguments = parser.parse_args(words[1:])
+    arguments = parser.parse_args(cli_args[1:])
     run: Run | None = getattr(arguments, "run", None)
     if run is None:
         parser.print_help(sys.stderr)
-        return int(Exit.USAGE)
+        return int(ExitCode.USAGE)
     try:
         return run(arguments)
     except ModuleNotFoundError as error:
-        raise _explained(error, name, getattr(arguments, "extras", "")) from error
+        raise _import_failure_error(
+            error, name, getattr(arguments, "extras", "")
+        ) from error
 
 
-def _explained(error: ModuleNotFoundError, name: str, extras: str) -> Exception:
+def _import_failure_error(
+    error: ModuleNotFoundError, name: str, extras: str
+) -> Exception:
     """Return the exception to raise when a command fails to import a module.
 
     If the command needs optional dependencies (`extras`) and the module's package is
@@ -129,16 +139,16 @@ def _explained(error: ModuleNotFoundError, name: str, extras: str) -> Exception:
     module = (error.name or "").partition(".")[0]
     if not extras or find_spec(module):
         return error
-    from chandlery.common.installed import how_to_get_extras
+    from chandlery.common.installed import extras_install_hint
 
     names = extras.split(",")
     return CommandError(
         f"{module} is not installed, and `chandlery {name}` needs the optional "
-        f"packages of {' and '.join(names)}: {how_to_get_extras(*names)}"
+        f"packages of {' and '.join(names)}: {extras_install_hint(*names)}"
     )
 
 
-def _nearest(name: str, commands: dict[str, EntryPoint]) -> str:
+def _suggest_command(name: str, commands: dict[str, EntryPoint]) -> str:
     from chandlery.common.documents import did_you_mean
 
     return did_you_mean(name, commands)
@@ -153,12 +163,12 @@ def _parser(name: str, entry: EntryPoint) -> argparse.ArgumentParser:
 
 def _print_overview(commands: dict[str, EntryPoint]) -> None:
     """Print the suggested first commands, and then all commands by group."""
-    known = {name for names in GROUPS.values() for name in names}
-    groups = {**GROUPS, OTHER_GROUP: sorted(commands.keys() - known)}
+    grouped_names = {name for names in COMMAND_GROUPS.values() for name in names}
+    groups = {**COMMAND_GROUPS, OTHER_GROUP: sorted(commands.keys() - grouped_names)}
     print("usage: chandlery COMMAND [ARGUMENTS]\n\ngetting started:")
-    for words, purpose in SUGGESTED_COMMANDS.items():
-        if words.split()[0] in commands:
-            print(f"  chandlery {words:<16}{purpose}")
+    for command_line, purpose in SUGGESTED_COMMANDS.items():
+        if command_line.split()[0] in commands:
+            print(f"  chandlery {command_line:<16}{purpose}")
     for title, names in groups.items():
         if present := [name for name in names if name in commands]:
             print(f"\n{title}:")

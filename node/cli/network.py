@@ -15,24 +15,24 @@ from typing import TYPE_CHECKING, Any
 
 from chandlery.common.commands import (
     CommandError,
-    Exit,
+    ExitCode,
     add_json_flag,
     print_json,
     print_table,
 )
-from chandlery.node.app.diagnosis import countdown
+from chandlery.node.app.diagnosis import describe_countdown
 from chandlery.node.cli.link_faults import add_link_operations
 from chandlery.node.cli.network_nodes import add_node_actions
 from chandlery.node.cli.network_options import (
     add_network_arguments,
-    plan_of,
-    settings_of,
+    plan_from_arguments,
+    settings_from_arguments,
 )
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from chandlery.node.networks.layout import NodePlace
+    from chandlery.node.networks.layout import LocalNode
     from chandlery.node.networks.link_faults import LinkFaults
 
 
@@ -51,24 +51,24 @@ def run_init(arguments: argparse.Namespace) -> int:
     """Create the network's directories and list its nodes."""
     from chandlery.node.networks.layout import create_network
 
-    places = create_network(arguments.directory, plan_of(arguments))
+    nodes = create_network(arguments.directory, plan_from_arguments(arguments))
     if arguments.json:
         print_json(
             [
-                {key: _plain(value) for key, value in asdict(place).items()}
-                for place in places
+                {key: _json_value(value) for key, value in asdict(place).items()}
+                for place in nodes
             ]
         )
         return 0
     print_table(
         ("node", "address", "JSON-RPC", "peers"),
-        [(p.name, f"0x{p.address.hex()}", p.rpc_url, p.p2p_address) for p in places],
+        [(p.name, f"0x{p.address.hex()}", p.rpc_url, p.p2p_address) for p in nodes],
     )
     print(f"\nStart it with `chandlery network up {quote(str(arguments.directory))}`.")
     return 0
 
 
-def _plain(value: object) -> object:
+def _json_value(value: object) -> object:
     if isinstance(value, bytes):
         return "0x" + value.hex()
     return str(value) if isinstance(value, Path) else value
@@ -120,11 +120,15 @@ def run_up(arguments: argparse.Namespace) -> int:
         NetworkError,
         correct_descriptor,
         create_network,
+        first_readable_node,
         read_network,
-        whole_one,
     )
     from chandlery.node.networks.planning import check_matches
-    from chandlery.node.networks.repair import lost_nodes, mend, take_free_ports
+    from chandlery.node.networks.repair import (
+        lost_node_messages,
+        reassign_busy_ports,
+        repair_network,
+    )
     from chandlery.node.networks.supervisor import (
         is_running,
         run_foreground,
@@ -133,28 +137,28 @@ def run_up(arguments: argparse.Namespace) -> int:
 
     directory: Path = arguments.directory
     if not directory.exists() or not any(directory.iterdir()):
-        create_network(directory, plan_of(arguments))
+        create_network(directory, plan_from_arguments(arguments))
     elif is_running(directory):
-        check_matches(directory, settings_of(arguments))
+        check_matches(directory, settings_from_arguments(arguments))
     else:
-        for sentence in (*mend(directory), *lost_nodes(directory)):
+        for sentence in (*repair_network(directory), *lost_node_messages(directory)):
             print(sentence, file=sys.stderr)
-        settings = settings_of(arguments)
+        settings = settings_from_arguments(arguments)
         check_matches(directory, settings)
         for section in ("rpc", "p2p"):
             if getattr(settings.values, f"{section}_port") == 0:
-                take_free_ports(directory, section)
+                reassign_busy_ports(directory, section)
         # If a node's metrics port is in use, give the node a free port. Ignore errors
         # here, because they are reported again when the nodes start.
         with suppress(NetworkError, ConfigError):
-            take_free_ports(directory, "metrics")
-    places = read_network(directory)
-    correct_descriptor(directory, places)
-    _warn_if_slow(whole_one(places))
+            reassign_busy_ports(directory, "metrics")
+    nodes = read_network(directory)
+    correct_descriptor(directory, nodes)
+    _warn_if_slow(first_readable_node(nodes))
     if arguments.foreground:
-        run_foreground(directory, places, arguments.keep_alive)
+        run_foreground(directory, nodes, arguments.keep_alive)
         return 0
-    missing = start_background(directory, places, arguments.keep_alive)
+    missing = start_background(directory, nodes, arguments.keep_alive)
     rows, faults = _status(directory)
     for sentence in (*missing, *_quorum_messages(directory, rows)):
         print(sentence, file=sys.stderr)
@@ -166,13 +170,15 @@ def run_up(arguments: argparse.Namespace) -> int:
 
 def _print_next_steps(directory: Path, rows: list[dict[str, Any]]) -> None:
     url = next((row["url"] for row in rows if row["height"] is not None), "")
-    where = quote(str(directory))
+    quoted_dir = quote(str(directory))
     has_shop = (directory / "shop.json").exists()
-    shop = f"{url}/shop/" if has_shop else f"chandlery shop deploy --network {where}"
+    shop = (
+        f"{url}/shop/" if has_shop else f"chandlery shop deploy --network {quoted_dir}"
+    )
     print(
         f"\n  explorer  {url}/explorer/\n"
         f"  accounts  {directory / 'accounts.json'} (funded demo accounts)\n"
-        f"  shop      {shop}\n  stop      chandlery network down {where}"
+        f"  shop      {shop}\n  stop      chandlery network down {quoted_dir}"
     )
 
 
@@ -204,11 +210,13 @@ def _validators(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return [row for row in rows if row.get("role") != "follower"]
 
 
-def _warn_if_slow(place: "NodePlace") -> None:
+def _warn_if_slow(node: "LocalNode") -> None:
     from chandlery.node.config import load_config
-    from chandlery.node.execution.select import slowness
+    from chandlery.node.execution.select import slow_executor_hint
 
-    remark = slowness(load_config(place.directory, environment={}).executor.kind)
+    remark = slow_executor_hint(
+        load_config(node.directory, environment={}).executor.kind
+    )
     if remark:
         print(f"The nodes use py-evm, but {remark}.", file=sys.stderr)
 
@@ -236,13 +244,13 @@ def run_status(arguments: argparse.Namespace) -> int:
 def _show(
     directory: Path, rows: list[dict[str, Any]], faults: "LinkFaults", as_json: bool
 ) -> int:
-    from chandlery.node.networks.roster import unfinished
+    from chandlery.node.networks.roster import unfinished_additions
 
     halt = _halt_by_partition(rows, faults)
     healthy = not halt and all(row["height"] is not None for row in rows)
     if as_json:
         print_json({"nodes": rows, "healthy": healthy, "faults": faults.as_json()})
-        return int(Exit.OK if healthy else Exit.CHECK_FAILED)
+        return int(ExitCode.OK if healthy else ExitCode.CHECK_FAILED)
     keys = ("name", "state", "pid", "height", "round", "peers", "url")
     print_table(
         ("node", *keys[1:-1], "JSON-RPC"),
@@ -256,14 +264,14 @@ def _show(
         *(
             f"{name} is being added; if that was interrupted, run `chandlery network "
             f"add {quote(str(directory))}{' --follower' * (role == 'follower')}`"
-            for name, role in unfinished(directory).items()
+            for name, role in unfinished_additions(directory).items()
         ),
-        *faults.sentences(),
+        *faults.describe(),
         halt,
     ]
     for note in filter(None, notes):
         print(note)
-    return int(Exit.OK if healthy else Exit.CHECK_FAILED)
+    return int(ExitCode.OK if healthy else ExitCode.CHECK_FAILED)
 
 
 def _halt_by_partition(rows: list[dict[str, Any]], faults: "LinkFaults") -> str:
@@ -277,11 +285,11 @@ def _halt_by_partition(rows: list[dict[str, Any]], faults: "LinkFaults") -> str:
     # The chain may have validators whose directory is lost or elsewhere.
     newest = max(rows, key=lambda row: -1 if row["height"] is None else row["height"])
     count = newest["validators"] or max(1, len(validators))
-    most, needed = len(faults.largest_group(signing)), quorum(count)
-    if not faults.partition or most >= needed:
+    largest_group, needed = len(faults.largest_group(signing)), quorum(count)
+    if not faults.partition or largest_group >= needed:
         return ""
     return (
-        f"the chain is halted: the largest group has {most} of {count} "
+        f"the chain is halted: the largest group has {largest_group} of {count} "
         f"validators signing, and {needed} are needed"
     )
 
@@ -290,26 +298,26 @@ def _status(directory: Path) -> "tuple[list[dict[str, Any]], LinkFaults]":
     """Return a row for each node, and the faults in the links between them."""
     from chandlery.common.jsonrpc import call
     from chandlery.common.processes.children import ControlError
-    from chandlery.common.processes.control import CONTROL_SOCKET, call_control
+    from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
     from chandlery.node.config import load_config
     from chandlery.node.networks.layout import FOLLOWER, VALIDATOR, read_network
     from chandlery.node.networks.link_faults import LinkFaults
 
-    places = read_network(directory)
+    nodes = read_network(directory)
     try:
-        listed = call_control(directory / CONTROL_SOCKET, "list")
+        listing = call_control(directory / CONTROL_SOCKET_FILE, "list")
     except ControlError:
-        listed = {}  # Nodes run by `chandlery start` have no supervisor.
-    processes = {row["name"]: row for row in listed.get("components", ())}
+        listing = {}  # Nodes run by `chandlery start` have no supervisor.
+    processes = {row["name"]: row for row in listing.get("components", ())}
     rows = []
-    for place in places:
-        process = processes.get(place.name, {})
+    for node in nodes:
+        process = processes.get(node.name, {})
         row: dict[str, Any] = {
-            "name": place.name,
-            "address": "0x" + place.address.hex(),
-            "role": place.role,
-            "url": place.rpc_url,
-            "fault": place.fault,
+            "name": node.name,
+            "address": "0x" + node.address.hex(),
+            "role": node.role,
+            "url": node.rpc_url,
+            "fault": node.fault,
             "state": process.get("state", "not supervised"),
             "pid": process.get("pid"),
             "exit": process.get("exit"),
@@ -322,8 +330,8 @@ def _status(directory: Path) -> "tuple[list[dict[str, Any]], LinkFaults]":
         }
         if process.get("state") != "paused":
             try:
-                token = "" if place.fault else load_config(place.directory).rpc.token
-                status = call(place.rpc_url, "qbft_status", timeout_s=3, token=token)
+                token = "" if node.fault else load_config(node.directory).rpc.token
+                status = call(node.rpc_url, "qbft_status", timeout_s=3, token=token)
                 if status["node"] != row["address"]:
                     raise CommandError("a node of another network has this port")
                 row["height"] = status["head"]["height"]
@@ -334,11 +342,11 @@ def _status(directory: Path) -> "tuple[list[dict[str, Any]], LinkFaults]":
                 row["role"] = VALIDATOR if is_member else FOLLOWER
                 if is_member and not status["consensus"].get("can_sign", True):
                     row["silent"] = status["consensus"]["signing"]
-                row["starts"] = countdown(status)
+                row["starts"] = describe_countdown(status)
             except CommandError:
                 pass  # Leave the height as None to show that the node did not respond.
         rows.append(row)
-    return rows, LinkFaults(**listed.get("faults", {}))
+    return rows, LinkFaults(**listing.get("faults", {}))
 
 
 OPERATIONS = {
@@ -353,7 +361,7 @@ FAULT_RESULTS = {
     "resume": "resumed {name}",
     "restart": "restarted {name}; it may need a few seconds to catch up",
 }
-ANSWER_TIMEOUT_S = 120.0
+RESPONSE_TIMEOUT_S = 120.0
 """Seconds to wait for the supervisor's response. The timeout is long because a
 restarted database may have to run crash recovery first.
 """
@@ -386,23 +394,25 @@ def configure_fault(parser: argparse.ArgumentParser) -> None:
 def run_fault(arguments: argparse.Namespace) -> int:
     """Ask the supervisor to kill, pause, resume or restart a component."""
     from chandlery.common.documents import did_you_mean
-    from chandlery.common.processes.control import call_control, socket_in
+    from chandlery.common.processes.control import call_control, control_socket_path
 
     op, name = arguments.op, arguments.component
-    socket = socket_in(arguments.directory)
+    socket = control_socket_path(arguments.directory)
     states = {
         row["name"]: row.get("state")
         for row in call_control(socket, "list")["components"]
     }
     if name not in states:
-        what = "node" if socket.parent == arguments.directory else "component"
-        raise CommandError(f"there is no {what} '{name}'; {did_you_mean(name, states)}")
+        target_kind = "node" if socket.parent == arguments.directory else "component"
+        raise CommandError(
+            f"there is no {target_kind} '{name}'; {did_you_mean(name, states)}"
+        )
     if states[name] == "dead" and op in {"pause", "resume"}:
         raise CommandError(
-            f"{name} is not running; restart it first", Exit.CHECK_FAILED
+            f"{name} is not running; restart it first", ExitCode.CHECK_FAILED
         )
     extra = {"restart_after_s": -1} if op == "kill" else {}
-    call_control(socket, op, ANSWER_TIMEOUT_S, component=name, **extra)
+    call_control(socket, op, RESPONSE_TIMEOUT_S, component=name, **extra)
     if arguments.json:
         print_json({"op": op, "component": name})
     else:

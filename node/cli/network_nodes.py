@@ -8,11 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from chandlery.common.commands import CommandError, Exit, add_json_flag, print_json
+from chandlery.common.commands import CommandError, ExitCode, add_json_flag, print_json
 from chandlery.node.cli.arguments import check_bounds, node_name
 
 if TYPE_CHECKING:
-    from chandlery.node.networks.logs import Entry
+    from chandlery.node.networks.logs import LogEntry
 
 LOG_POLL_S = 0.2
 MAX_LOG_LINES = 10_000
@@ -21,12 +21,12 @@ MAX_LOG_LINES = 10_000
 def add_node_actions(actions: Any) -> None:
     """Add these actions to the subparsers of `chandlery network`."""
 
-    def action(name: str, text: str) -> argparse.ArgumentParser:
+    def add_action(name: str, text: str) -> argparse.ArgumentParser:
         parser: argparse.ArgumentParser = actions.add_parser(name, help=text)
         parser.add_argument("directory", type=Path, help="the network's directory")
         return parser
 
-    add = action("add", "add a validator or follower to the running network")
+    add = add_action("add", "add a validator or follower to the running network")
     add.add_argument(
         "name",
         nargs="?",
@@ -40,12 +40,14 @@ def add_node_actions(actions: Any) -> None:
     add_json_flag(add)
     add.set_defaults(run=run_add)
 
-    remove = action("remove", "vote a node out of the running network, and stop it")
+    remove = add_action("remove", "vote a node out of the running network, and stop it")
     remove.add_argument("name", metavar="NAME", help="the node, such as node2")
     add_json_flag(remove)
     remove.set_defaults(run=run_remove)
 
-    logs = action("logs", "print the logs of all nodes, and follow them until Ctrl-C")
+    logs = add_action(
+        "logs", "print the logs of all nodes, and follow them until Ctrl-C"
+    )
     logs.add_argument(
         "names", nargs="*", metavar="NAME", help="the nodes to show (default: all)"
     )
@@ -71,42 +73,47 @@ def add_node_actions(actions: Any) -> None:
 def run_add(arguments: argparse.Namespace) -> int:
     """Add a node, and return once it has the chain's blocks and its role."""
     from chandlery.node.networks.layout import FOLLOWER, VALIDATOR
-    from chandlery.node.networks.membership import changing
+    from chandlery.node.networks.membership import lock_membership
 
     role = FOLLOWER if arguments.follower else VALIDATOR
     name = arguments.name and node_name(arguments.name)
-    with changing(arguments.directory, _progress) as network:
-        place = network.add(name, role)
-    address, count = f"0x{place.address.hex()}", network.validators
+    with lock_membership(arguments.directory, _progress) as network:
+        new_node = network.add(name, role)
+    address, count = f"0x{new_node.address.hex()}", network.validators
     if arguments.json:
-        node = {"name": place.name, "address": address, "url": place.rpc_url}
+        node = {"name": new_node.name, "address": address, "url": new_node.rpc_url}
         print_json({**node, "role": role, "validators": count})
     else:
-        print(f"{place.name} is a {role} at {place.rpc_url}; {_size(count)}")
-    return int(Exit.OK)
+        print(
+            f"{new_node.name} is a {role} at {new_node.rpc_url}; "
+            f"{_describe_quorum(count)}"
+        )
+    return int(ExitCode.OK)
 
 
 def run_remove(arguments: argparse.Namespace) -> int:
     """Remove a node, and say where its directory is kept."""
-    from chandlery.node.networks.layout import REMOVED
-    from chandlery.node.networks.membership import changing
+    from chandlery.node.networks.layout import REMOVED_FOLDER
+    from chandlery.node.networks.membership import lock_membership
 
     name = node_name(arguments.name)
-    with changing(arguments.directory, _progress) as network:
+    with lock_membership(arguments.directory, _progress) as network:
         network.remove(name)
-    kept: Path = arguments.directory / REMOVED / name
+    removed_dir: Path = arguments.directory / REMOVED_FOLDER / name
     if arguments.json:
-        directory = str(kept) if kept.exists() else None
+        directory = str(removed_dir) if removed_dir.exists() else None
         print_json(
             {"name": name, "directory": directory, "validators": network.validators}
         )
     else:
-        where = f", and its files are in {kept}" if kept.exists() else ""
-        print(f"{name} is removed{where}; {_size(network.validators)}")
-    return int(Exit.OK)
+        files_note = (
+            f", and its files are in {removed_dir}" if removed_dir.exists() else ""
+        )
+        print(f"{name} is removed{files_note}; {_describe_quorum(network.validators)}")
+    return int(ExitCode.OK)
 
 
-def _size(validators: int) -> str:
+def _describe_quorum(validators: int) -> str:
     from chandlery.node.chain.validators import quorum
 
     return f"the quorum is {quorum(validators)} of {validators} validators"
@@ -131,12 +138,14 @@ def run_logs(arguments: argparse.Namespace) -> int:
         while arguments.follow:
             time.sleep(LOG_POLL_S)
             if not arguments.directory.exists():
-                raise CommandError(f"{arguments.directory} was deleted", Exit.STORAGE)
-            _print_entries(logs.news(), arguments.json)
-    return int(Exit.OK)
+                raise CommandError(
+                    f"{arguments.directory} was deleted", ExitCode.STORAGE
+                )
+            _print_entries(logs.read_new_entries(), arguments.json)
+    return int(ExitCode.OK)
 
 
-def _print_entries(entries: "list[Entry]", as_json: bool) -> None:
+def _print_entries(entries: "list[LogEntry]", as_json: bool) -> None:
     from chandlery.node.networks.logs import format_entry
 
     for entry in entries:

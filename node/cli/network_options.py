@@ -5,8 +5,8 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from chandlery.node.chain.hardforks import FORKS
-from chandlery.node.cli.arguments import flag_of
+from chandlery.node.chain.hardforks import NETWORK_FORKS
+from chandlery.node.cli.arguments import flag_name
 
 if TYPE_CHECKING:
     from chandlery.node.networks.layout import NetworkPlan
@@ -108,7 +108,8 @@ def _add_chain_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--hardfork",
         metavar="FORK",
-        help=f"the EVM rules: {' or '.join(FORKS)} (default: {FORKS[0]})",
+        help=f"the EVM rules: {' or '.join(NETWORK_FORKS)} (default: "
+        f"{NETWORK_FORKS[0]})",
     )
     parser.add_argument(
         "--zero-base-fee", action="store_true", help="make transactions free"
@@ -134,17 +135,17 @@ def _add_chain_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def settings_of(arguments: argparse.Namespace) -> "GivenSettings":
+def settings_from_arguments(arguments: argparse.Namespace) -> "GivenSettings":
     """Read the network file, if one was given, and apply the flags."""
     from chandlery.node.networks.settings import NetworkSettings, read_settings
 
     flags = {f.name: getattr(arguments, f.name, None) for f in fields(NetworkSettings)}
     # A switch that was not given is False, and must not override the file.
-    given = {name: value for name, value in flags.items() if value is not False}
-    return read_settings(getattr(arguments, "config", None), given, flag_of)
+    overrides = {name: value for name, value in flags.items() if value is not False}
+    return read_settings(getattr(arguments, "config", None), overrides, flag_name)
 
 
-def plan_of(arguments: argparse.Namespace) -> "NetworkPlan":
+def plan_from_arguments(arguments: argparse.Namespace) -> "NetworkPlan":
     """Return the plan of a new network. Unless they were given, its gas limit and round
     timeout suit the speed of its slowest executor on this machine.
     """
@@ -152,9 +153,9 @@ def plan_of(arguments: argparse.Namespace) -> "NetworkPlan":
     from chandlery.node.networks.layout import NetworkPlan
     from chandlery.node.networks.planning import apply_consensus, plan_network
 
-    settings = settings_of(arguments)
+    settings = settings_from_arguments(arguments)
     plan = plan_network(settings, NetworkPlan())
     kinds = {own.get("executor.kind", "auto") for own in plan.node_settings.values()}
     slowest = min(map(calibrate, kinds), key=lambda speed: speed.gas_per_s)
-    fitted = slowest.fit(plan.consensus, len(plan.names))
+    fitted = slowest.tune_consensus(plan.consensus, len(plan.names))
     return replace(plan, consensus=apply_consensus(settings.values, fitted))

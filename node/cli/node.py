@@ -80,8 +80,8 @@ def rpc_settings(arguments: argparse.Namespace) -> dict[str, Any]:
     """Return the values of --rpc-port and --rpc-host, if given, as node.toml
     settings.
     """
-    given = {"rpc.port": arguments.rpc_port, "rpc.host": arguments.rpc_host}
-    return {key: value for key, value in given.items() if value is not None}
+    overrides = {"rpc.port": arguments.rpc_port, "rpc.host": arguments.rpc_host}
+    return {key: value for key, value in overrides.items() if value is not None}
 
 
 def run_new(arguments: argparse.Namespace) -> int:
@@ -105,11 +105,11 @@ def run_new(arguments: argparse.Namespace) -> int:
 def run_manifests(arguments: argparse.Namespace) -> int:
     """Print the node's deployment manifests, or write them and print their paths."""
     from chandlery.common.commands import CommandError
-    from chandlery.common.endpoints import client_host
+    from chandlery.common.endpoints import parse_client_host
     from chandlery.node.networks.manifests import manifest
     from chandlery.node.networks.target import add_node
 
-    host = None if arguments.host is None else client_host(arguments.host)
+    host = None if arguments.host is None else parse_client_host(arguments.host)
     if arguments.out is not None:
         paths = add_node(arguments.directory, arguments.format, arguments.out, host)
         print(*paths, sep="\n")
@@ -124,9 +124,9 @@ def run_line(arguments: argparse.Namespace) -> int:
     """Print the line with which other nodes connect to this one:
     `0x<address>@HOST:PORT`.
     """
-    from chandlery.node.networks.founding import own_line
+    from chandlery.node.networks.founding import read_own_founder
 
-    _print(arguments, own_line(arguments.directory).line)
+    _print(arguments, read_own_founder(arguments.directory).line)
     return 0
 
 
@@ -195,11 +195,11 @@ def configure_start(parser: argparse.ArgumentParser) -> None:
 
 def run_start(arguments: argparse.Namespace) -> int:
     """Run the node until it stops, and return its exit code."""
-    from chandlery.common.ports import is_taken
+    from chandlery.common.ports import is_port_in_use
     from chandlery.node.app.main import run_node
-    from chandlery.node.config import foreign_variables, load_config
+    from chandlery.node.config import load_config, unknown_variables
 
-    for name in foreign_variables(os.environ):
+    for name in unknown_variables(os.environ):
         print(f"chandlery: {name} is not a setting and is ignored", file=sys.stderr)
     overrides = {
         "rpc.port": arguments.rpc_port,
@@ -213,7 +213,7 @@ def run_start(arguments: argparse.Namespace) -> int:
     }
     config = load_config(arguments.directory, overrides)
     host, port = config.metrics.host, config.metrics.port
-    if arguments.metrics_port is None and is_taken(host, port):
+    if arguments.metrics_port is None and is_port_in_use(host, port):
         # If the configured metrics port is in use, pick a free port instead of failing
         # to start.
         print(f"port {port} is taken, so metrics use a free port", file=sys.stderr)
@@ -258,13 +258,13 @@ def configure_peers(parser: argparse.ArgumentParser) -> None:
 def run_allow(arguments: argparse.Namespace) -> int:
     """Add another node's address to the list of nodes that may connect to this node."""
     from chandlery.node.cli.arguments import account
-    from chandlery.node.storage.directory import give_to_owner
+    from chandlery.node.storage.directory import chown_to_directory_owner
     from chandlery.node.transport.settings import Invitations
 
     _check_is_node(arguments.directory)
     address = account(arguments.line.partition("@")[0])
     is_new = Invitations(arguments.directory).allow(address)
-    give_to_owner(arguments.directory)
+    chown_to_directory_owner(arguments.directory)
     if arguments.json:
         print_json({"address": f"0x{address.hex()}", "new": is_new})
     else:
@@ -279,13 +279,13 @@ def run_remove(arguments: argparse.Namespace) -> int:
     running, the change takes effect within a second.
     """
     from chandlery.node.cli.arguments import account
-    from chandlery.node.storage.directory import give_to_owner
+    from chandlery.node.storage.directory import chown_to_directory_owner
     from chandlery.node.transport.settings import Invitations
 
     _check_is_node(arguments.directory)
     address = account(arguments.line.partition("@")[0])
     is_new = Invitations(arguments.directory).revoke(address)
-    give_to_owner(arguments.directory)
+    chown_to_directory_owner(arguments.directory)
     if arguments.json:
         print_json({"address": f"0x{address.hex()}", "new": is_new})
     else:
@@ -301,11 +301,11 @@ def run_invited(arguments: argparse.Namespace) -> int:
     from chandlery.node.transport.settings import Invitations
 
     _check_is_node(arguments.directory)
-    found = sorted(f"0x{a.hex()}" for a in Invitations(arguments.directory).read())
+    invited = sorted(f"0x{a.hex()}" for a in Invitations(arguments.directory).read())
     if arguments.json:
-        print_json({"invited": found})
+        print_json({"invited": invited})
     else:
-        print("\n".join(found) or "nobody is invited")
+        print("\n".join(invited) or "nobody is invited")
     return 0
 
 
@@ -329,17 +329,17 @@ def configure_compile(parser: argparse.ArgumentParser) -> None:
 
 def run_compile(arguments: argparse.Namespace) -> int:
     """Compile the node. Only nodes that start afterwards use the compiled code."""
-    from chandlery.node.compiled.building import NotCompiled, build
+    from chandlery.node.compiled.building import CompilationFailed, build
 
     files = loading.sources()
-    place = loading.place_of(files)
+    build_dir = loading.build_directory(files)
     try:
-        was_there = build(files, place, partial(print, flush=True))
-    except (NotCompiled, OSError) as error:
+        was_built = build(files, build_dir, partial(print, flush=True))
+    except (CompilationFailed, OSError) as error:
         raise CommandError(
             f"the node is not compiled: {error}. It runs from source instead, with "
             "the same results but more CPU time"
         ) from error
-    if not (was_there and arguments.quiet):
-        print(f"the node is compiled, in {place}")
+    if not (was_built and arguments.quiet):
+        print(f"the node is compiled, in {build_dir}")
     return 0

@@ -21,7 +21,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from chandlery.common.commands import CommandError, Exit, add_json_flag, print_json
+from chandlery.common.commands import CommandError, ExitCode, add_json_flag, print_json
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from chandlery.node.chain.genesis import Genesis
     from chandlery.node.primitives.types import Address
     from chandlery.node.storage.block_store import SqliteBlockStore
-    from chandlery.node.storage.log_recovery import NodeFacts
+    from chandlery.node.storage.log_recovery import NodeRecoveryInfo
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -83,19 +83,24 @@ def run(arguments: argparse.Namespace) -> int:
             "every copy of this node, then run again with --i-understand. If a third "
             "or more of the validators lost their logs, stop all nodes first and add "
             "--above HEIGHT, the height of the newest block that any of them holds",
-            Exit.REFUSED_FOR_SAFETY,
+            ExitCode.REFUSED_FOR_SAFETY,
         )
     if arguments.above is not None and arguments.above < 0:
         raise CommandError("--above must be a height of 0 or more")
-    height, kept, silent = _replace_log(
+    height, backup_path, silent = _replace_log(
         arguments.directory, arguments.above, arguments.discard
     )
     if arguments.json:
-        print_json({"signs_above": height, "old_log": str(kept) if kept else None})
+        print_json(
+            {
+                "signs_above": height,
+                "old_log": str(backup_path) if backup_path else None,
+            }
+        )
         return 0
     print(f"the node can sign again, but only above height {height}")
-    if kept:
-        print(f"the old log is kept as {kept}")
+    if backup_path:
+        print(f"the old log is kept as {backup_path}")
     if silent:
         print(f"next, run this command for {', '.join(silent)}, and start the nodes")
     elif arguments.above is None:
@@ -112,7 +117,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _replace_log(
-    directory: Path, above: int | None, discard: bool
+    directory: Path, sign_above: int | None, discard: bool
 ) -> tuple[int, Path | None, list[str]]:
     """Write the new safety log. Return the height above which the node signs, the old
     log's path, and the names of other validators that still cannot sign.
@@ -123,26 +128,30 @@ def _replace_log(
     from chandlery.node.storage import log_recovery
     from chandlery.node.storage.block_store import SqliteBlockStore
     from chandlery.node.storage.directory import StateDirectory
-    from chandlery.node.storage.safety_log import Binding
+    from chandlery.node.storage.safety_log import SafetyLogBinding
 
     genesis = load_genesis(directory)
-    with closing(StateDirectory.open(directory)) as opened:
+    with closing(StateDirectory.open(directory)) as state_dir:
         with closing(
             SqliteBlockStore.open(directory / "blocks", genesis.digest)
         ) as store:
             validators, identity = _validators(store, genesis), store.identity
-        node = _facts(directory.resolve(), genesis)
-        binding = Binding(identity, node.address, genesis.digest)
+        node = _read_recovery_info(directory.resolve(), genesis)
+        binding = SafetyLogBinding(identity, node.address, genesis.digest)
         node = replace(node, votes=log_recovery.surviving_votes(directory, binding))
-        others = [o for o in _siblings(directory, genesis) if o.address != node.address]
-        state = log_recovery.plan_recovery(node, validators, above, others, discard)
+        others = [
+            o for o in _sibling_nodes(directory, genesis) if o.address != node.address
+        ]
+        state = log_recovery.plan_recovery(
+            node, validators, sign_above, others, discard
+        )
         stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-        kept = opened.replace_safety_log(binding, state, stamp)
+        backup_path = state_dir.replace_safety_log(binding, state, stamp)
     height = max([state.sign_above, *(other.height for other in others)]) + 1
     return (
         state.sign_above,
-        kept,
-        log_recovery.silent_validators(others, validators, height),
+        backup_path,
+        log_recovery.non_signing_validators(others, validators, height),
     )
 
 
@@ -154,7 +163,7 @@ def _reset_blocks(arguments: argparse.Namespace) -> int:
     """
     from chandlery.node.chain.genesis import load_genesis
     from chandlery.node.config import load_config
-    from chandlery.node.storage.directory import StateDirectory, is_returning
+    from chandlery.node.storage.directory import StateDirectory, has_lost_log_marker
     from chandlery.node.storage.keystore import node_address
 
     directory: Path = arguments.directory
@@ -162,24 +171,26 @@ def _reset_blocks(arguments: argparse.Namespace) -> int:
         raise CommandError(
             f"{directory} has no peers to fetch the chain from ([p2p] peers in "
             "node.toml): restore it from a backup with `chandlery restore`",
-            Exit.STORAGE,
+            ExitCode.STORAGE,
         )
     genesis = load_genesis(directory)
-    opened = StateDirectory.open(directory)
+    state_dir = StateDirectory.open(directory)
     try:
-        kept = opened.begin_again(genesis.digest, node_address(directory))
+        backup_path = state_dir.reset_block_store(
+            genesis.digest, node_address(directory)
+        )
     finally:
-        opened.close()
+        state_dir.close()
     if arguments.json:
-        print_json({"old_blocks": str(kept) if kept else None})
+        print_json({"old_blocks": str(backup_path) if backup_path else None})
         return 0
     print(
         "the node fetches the chain from its peers when it is started; if they have "
         "all pruned old blocks, run `chandlery restore` with a new snapshot first"
     )
-    if kept:
-        print(f"the old blocks are kept as {kept} until you remove them")
-    if is_returning(directory):
+    if backup_path:
+        print(f"the old blocks are kept as {backup_path} until you remove them")
+    if has_lost_log_marker(directory):
         print(
             "it resumes signing automatically once the other validators have "
             "produced blocks without it"
@@ -189,47 +200,55 @@ def _reset_blocks(arguments: argparse.Namespace) -> int:
 
 def _validators(store: "SqliteBlockStore", genesis: "Genesis") -> "Sequence[Address]":
     """Return the validators that must sign the block after the node's newest one."""
-    from chandlery.node.chain.validators import successors
+    from chandlery.node.chain.validators import continuing_validators
     from chandlery.node.primitives.types import Hash32
 
     head = store.head()
     header = store.header_at(head.height) if head else None
     if header is None:
         return genesis.validators.addresses
-    found = successors(genesis.continued, header.number, header.digest)
-    found = found or store.validators_of(Hash32(header.extra_data))
-    return (found or genesis.validators).addresses
+    successor_set = continuing_validators(
+        genesis.continued, header.number, header.digest
+    )
+    successor_set = successor_set or store.validators_by_hash(Hash32(header.extra_data))
+    return (successor_set or genesis.validators).addresses
 
 
-def _siblings(directory: Path, genesis: "Genesis") -> "list[NodeFacts]":
+def _sibling_nodes(directory: Path, genesis: "Genesis") -> "list[NodeRecoveryInfo]":
     """Return the nodes of this chain that have the same parent directory."""
     from chandlery.node.chain.genesis import GenesisError, load_genesis
     from chandlery.node.storage.keystore import KeyFileError
 
-    found = []
+    siblings = []
     for file in sorted(directory.resolve().parent.glob("*/node.toml")):
         try:
             is_node = file.with_name("VERSION").exists()
             if is_node and load_genesis(file.parent).digest == genesis.digest:
-                found.append(_facts(file.parent, genesis))
+                siblings.append(_read_recovery_info(file.parent, genesis))
         except (GenesisError, KeyFileError, OSError) as error:
             print(f"{file.parent} is not taken into account: {error}", file=sys.stderr)
-    return found
+    return siblings
 
 
-def _facts(directory: Path, genesis: "Genesis") -> "NodeFacts":
+def _read_recovery_info(directory: Path, genesis: "Genesis") -> "NodeRecoveryInfo":
     """Read the directory of a node, which may be running."""
     from chandlery.node.consensus.safety import SafetyState
     from chandlery.node.driver.ports import StorageFailed
     from chandlery.node.storage.block_export import export_blocks
     from chandlery.node.storage.keystore import node_address
-    from chandlery.node.storage.log_recovery import SAFETY_LOG, NodeFacts, read_votes
+    from chandlery.node.storage.log_recovery import (
+        SAFETY_LOG,
+        NodeRecoveryInfo,
+        read_votes,
+    )
 
     address = node_address(directory)
     votes = read_votes(directory / SAFETY_LOG, genesis.digest, address)
     try:
         with export_blocks(directory / "blocks", genesis) as blocks:
-            bodies = frozenset(digest for _, digest, _ in blocks.bodies())
-            return NodeFacts(directory.name, address, blocks.newest(), votes, bodies)
+            bodies = frozenset(digest for _, digest, _ in blocks.prepared_bodies())
+            return NodeRecoveryInfo(
+                directory.name, address, blocks.newest_height(), votes, bodies
+            )
     except StorageFailed:  # A node without readable blocks cannot start or sign.
-        return NodeFacts(directory.name, address, 0, SafetyState(can_sign=False))
+        return NodeRecoveryInfo(directory.name, address, 0, SafetyState(can_sign=False))

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from chandlery.common.commands import CommandError, Exit, add_json_flag, print_json
-from chandlery.common.documents import MAX_BYTES, did_you_mean, parse_json
+from chandlery.common.commands import CommandError, ExitCode, add_json_flag, print_json
+from chandlery.common.documents import MAX_FILE_BYTES, did_you_mean, parse_json
 
 if TYPE_CHECKING:
     from chandlery.node.simulation.plan import Plan
@@ -69,7 +69,7 @@ def run(arguments: argparse.Namespace) -> int:
         outcomes.append(outcome)
         failed = failed or not outcome.verdict.is_clean
         if not arguments.json:
-            _print(outcome, is_only=arguments.count == 1)
+            _print(outcome, is_single_run=arguments.count == 1)
             if arguments.shrink and not outcome.verdict.is_clean:
                 _print_shrunk(outcome)
         if failed and arguments.until_failure:
@@ -84,26 +84,26 @@ def run(arguments: argparse.Namespace) -> int:
             f"{len(outcomes) - len(bad)} of {len(outcomes)} seeds clean; "
             f"{simulated_s:.0f} simulated seconds, {rate:.0f} per CPU second"
         )
-    return int(Exit.CHECK_FAILED if bad else Exit.OK)
+    return int(ExitCode.CHECK_FAILED if bad else ExitCode.OK)
 
 
 def _plan(arguments: argparse.Namespace, seed: int) -> "Plan":
-    from chandlery.node.simulation.plan import plan_of
+    from chandlery.node.simulation.plan import plan_from_seed
 
     if arguments.size is not None and not 1 <= arguments.size <= 13:
         raise CommandError("--size must be 1 to 13 validators")
-    plan = plan_of(seed, arguments.size)
+    plan = plan_from_seed(seed, arguments.size)
     if arguments.keep is None:
         return plan
-    words = [word.strip() for word in arguments.keep.split(",") if word.strip()]
-    if not all(word.isascii() and word.isdecimal() for word in words):
+    index_texts = [word.strip() for word in arguments.keep.split(",") if word.strip()]
+    if not all(word.isascii() and word.isdecimal() for word in index_texts):
         raise CommandError("--keep takes positions like 0,3,5")
-    kept, count = tuple(map(int, words)), len(plan.lines())
-    if any(position >= count for position in kept):
+    kept_indexes, count = tuple(map(int, index_texts)), len(plan.lines())
+    if any(position >= count for position in kept_indexes):
         raise CommandError(
             f"--keep: seed {seed} has {count} faults, and the first is at position 0"
         )
-    return plan.with_faults(kept)
+    return plan.with_faults(kept_indexes)
 
 
 def _simulate(plan: "Plan", log: str | None) -> "Outcome":
@@ -118,7 +118,7 @@ def _simulate(plan: "Plan", log: str | None) -> "Outcome":
     return outcome
 
 
-def _print(outcome: "Outcome", is_only: bool) -> None:
+def _print(outcome: "Outcome", is_single_run: bool) -> None:
     verdict = "clean" if outcome.verdict.is_clean else "FAILS"
     plan = outcome.plan
     print(
@@ -126,7 +126,7 @@ def _print(outcome: "Outcome", is_only: bool) -> None:
         f"{outcome.height}, {outcome.acknowledged} transactions acknowledged, "
         f"{outcome.simulated_s:.1f} s in {outcome.cpu_s:.2f} s, log {outcome.digest}"
     )
-    if is_only or not outcome.verdict.is_clean:
+    if is_single_run or not outcome.verdict.is_clean:
         for position, line in enumerate(plan.lines()):
             print(f"  {position:>2}  {line}")
         for finding in outcome.verdict.findings:
@@ -136,9 +136,11 @@ def _print(outcome: "Outcome", is_only: bool) -> None:
 def _print_shrunk(outcome: "Outcome") -> None:
     from chandlery.node.simulation.run import shrink
 
-    kept = shrink(outcome.plan)
-    words = ",".join(map(str, kept))
-    print(f"  it still fails with --seed {outcome.plan.seed} --keep {words or ','}")
+    kept_indexes = shrink(outcome.plan)
+    keep_option = ",".join(map(str, kept_indexes))
+    print(
+        f"  it still fails with --seed {outcome.plan.seed} --keep {keep_option or ','}"
+    )
 
 
 def _jsonable(outcome: "Outcome") -> dict[str, Any]:
@@ -158,8 +160,8 @@ def _jsonable(outcome: "Outcome") -> dict[str, Any]:
     }
 
 
-PAGE = 20
-SHORT_HEX = 16
+STEPS_PER_PAGE = 20
+SHORT_HEX_DIGITS = 16
 
 
 def configure_replay(parser: argparse.ArgumentParser) -> None:
@@ -188,26 +190,26 @@ def run_replay(arguments: argparse.Namespace) -> int:
     if arguments.first < 1 or (arguments.steps is not None and arguments.steps < 1):
         raise CommandError("--from and --steps must be 1 or more")
     pauses = sys.stdin.isatty() and sys.stdout.isatty() and arguments.steps is None
-    shown = 0
-    for number, text in steps(arguments.log, arguments.host):
+    printed_count = 0
+    for number, text in format_steps(arguments.log, arguments.host):
         if number < arguments.first:
             continue
-        if arguments.steps is not None and shown >= arguments.steps:
+        if arguments.steps is not None and printed_count >= arguments.steps:
             break
         print(f"{number:>6}  {text}")
-        shown += 1
+        printed_count += 1
         if (
             pauses
-            and shown % PAGE == 0
+            and printed_count % STEPS_PER_PAGE == 0
             and input("-- Enter continues, q quits: ") == "q"
         ):
             break
-    if not shown:
+    if not printed_count:
         raise CommandError(f"{arguments.log} ends before step {arguments.first}")
     return 0
 
 
-def steps(path: str, host: str | None) -> Iterator[tuple[int, str]]:
+def format_steps(path: str, host: str | None) -> Iterator[tuple[int, str]]:
     """Yield the number and text of every step in a log.
 
     Raises CommandError for an invalid log or an unknown host.
@@ -216,7 +218,7 @@ def steps(path: str, host: str | None) -> Iterator[tuple[int, str]]:
     with open(path, "rb") as file:
         # Limit the line length. A longer line is read in pieces, which are then
         # rejected as invalid JSON.
-        lines = iter(partial(file.readline, MAX_BYTES), b"")
+        lines = iter(partial(file.readline, MAX_FILE_BYTES), b"")
         for number, line in enumerate(lines, 1):
             try:
                 document = parse_json(line, "it")
@@ -242,16 +244,20 @@ def describe(entry: dict[str, Any]) -> str:
     """Format a log entry (an input or output of the consensus engine) as one line, with
     long values truncated.
     """
-    words = [f"{name}={_short(v)}" for name, v in entry.items() if name != "type"]
-    return " ".join([entry["type"], *words])
+    field_texts = [
+        f"{name}={_abbreviate(v)}" for name, v in entry.items() if name != "type"
+    ]
+    return " ".join([entry["type"], *field_texts])
 
 
-def _short(value: Any) -> str:
+def _abbreviate(value: Any) -> str:
     if isinstance(value, dict):
-        inner = [f"{name}={_short(v)}" for name, v in value.items() if name != "type"]
+        inner = [
+            f"{name}={_abbreviate(v)}" for name, v in value.items() if name != "type"
+        ]
         return f"{value.get('type', '')}({' '.join(inner)})"
     if isinstance(value, list):
-        shown = ",".join(_short(item) for item in value[:4])
-        return f"[{shown}{',...' if len(value) > 4 else ''}]"
+        preview = ",".join(_abbreviate(item) for item in value[:4])
+        return f"[{preview}{',...' if len(value) > 4 else ''}]"
     text = str(value)
-    return text if len(text) <= SHORT_HEX else text[:SHORT_HEX] + ".."
+    return text if len(text) <= SHORT_HEX_DIGITS else text[:SHORT_HEX_DIGITS] + ".."

@@ -11,12 +11,12 @@ from typing import Any
 from chandlery.common.commands import (
     CommandError,
     add_json_flag,
+    parse_integer_argument,
     print_json,
-    whole_number,
 )
 
-PROGRESS_S = 5.0
-SIGNING = (
+PROGRESS_INTERVAL_S = 5.0
+SIGNING_WARNING = (
     "No other copy of this node may run.\n"
     "A restored validator does not sign until the others have produced two blocks "
     "without it.\nIf they cannot (fewer than four validators, or several restored), "
@@ -38,7 +38,7 @@ def configure_snapshot(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--blocks",
-        type=whole_number,
+        type=parse_integer_argument,
         metavar="N",
         help="include only the newest N blocks, at least 257 (default: all)",
     )
@@ -189,18 +189,18 @@ def run_restore(arguments: argparse.Namespace) -> int:
     else:
         load_config(directory)
         load_genesis(directory)
-        with closing(StateDirectory.open(directory)) as opened:
-            opened.distrust_safety_log()
+        with closing(StateDirectory.open(directory)) as state_dir:
+            state_dir.distrust_safety_log()
     if arguments.json:
         print_json(result)
     elif arguments.dry_run:
         print(f"{directory} would be at block {result['height']}; nothing was restored")
     else:
-        where = "" if arguments.copied else f" at block {result['height']}"
-        print(f"restored {directory}{where}")
+        height_note = "" if arguments.copied else f" at block {result['height']}"
+        print(f"restored {directory}{height_note}")
         for folder in result.get("replaced", ()):
             print(f"the previous files stay in {folder} until you remove them")
-        print(SIGNING)
+        print(SIGNING_WARNING)
     return 0
 
 
@@ -212,7 +212,7 @@ def _restore(arguments: argparse.Namespace) -> dict[str, Any]:
         StateDirectory,
         check_access,
         check_not_in_use,
-        locked,
+        directory_lock,
     )
     from chandlery.node.storage.snapshot_file import read_manifest
 
@@ -228,16 +228,16 @@ def _restore(arguments: argparse.Namespace) -> dict[str, Any]:
         )
         # Opening a directory creates or migrates files, which a dry run must not do.
         if not arguments.dry_run:
-            opened = stack.enter_context(closing(StateDirectory.open(directory)))
+            state_dir = stack.enter_context(closing(StateDirectory.open(directory)))
         elif (directory / "VERSION").exists():
-            stack.enter_context(locked(directory))
+            stack.enter_context(directory_lock(directory))
         plan = staged.prepare(config, arguments.discard, progress)
         changes = [*plan.changes, *files.changes]
         if not arguments.json:
             print("\n".join(changes), flush=True)
         if not arguments.dry_run:
-            replaced = opened.adopt(staged.folder, distrust_log=True)
-            opened.logs.mkdir(exist_ok=True)
+            replaced = state_dir.install_restored_data(staged.folder, distrust_log=True)
+            state_dir.logs.mkdir(exist_ok=True)
             files.write()
     return {
         "height": plan.height,
@@ -249,14 +249,14 @@ def _restore(arguments: argparse.Namespace) -> dict[str, Any]:
 
 def progress_printer() -> Callable[[str], None]:
     """Return a function that prints a progress message to stderr, at most once every
-    `PROGRESS_S` seconds.
+    `PROGRESS_INTERVAL_S` seconds.
     """
-    due_s = time.monotonic() + PROGRESS_S
+    due_s = time.monotonic() + PROGRESS_INTERVAL_S
 
     def show(text: str) -> None:
         nonlocal due_s
         if time.monotonic() >= due_s:
-            due_s = time.monotonic() + PROGRESS_S
+            due_s = time.monotonic() + PROGRESS_INTERVAL_S
             print(text, file=sys.stderr, flush=True)
 
     return show

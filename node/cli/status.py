@@ -9,21 +9,25 @@ from typing import TYPE_CHECKING, Any, cast
 
 from chandlery.common.commands import (
     CommandError,
-    Exit,
+    ExitCode,
     add_json_flag,
     print_json,
     print_table,
 )
-from chandlery.common.jsonrpc import NoAnswer, call
-from chandlery.common.node_urls import folder_of, is_node, named_node
+from chandlery.common.jsonrpc import NoResponseError, call
+from chandlery.common.node_urls import (
+    directory_argument,
+    is_node_directory,
+    select_node,
+)
 from chandlery.node.app.diagnosis import (
-    LOOK,
-    countdown,
+    NETWORK_STATUS_HINT,
+    describe_countdown,
     diagnose,
-    least_wait_ms,
+    min_network_latency_ms,
     network_findings,
-    own_findings,
-    remarks,
+    node_findings,
+    notices,
     slow_python,
 )
 from chandlery.node.app.status_types import (
@@ -33,10 +37,10 @@ from chandlery.node.app.status_types import (
 from chandlery.node.cli.arguments import add_node_argument, node_argument
 
 if TYPE_CHECKING:
-    from chandlery.node.networks.layout import NodePlace
+    from chandlery.node.networks.layout import LocalNode
 
 
-PARTS = {"head": dict, "consensus": dict, "pool": dict, "validators": list}
+STATUS_FIELD_TYPES = {"head": dict, "consensus": dict, "pool": dict, "validators": list}
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -49,15 +53,15 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Print the status of a node, or a table of a local network's nodes."""
-    arguments.url = named_node(node_argument(arguments))
-    folder = folder_of(arguments.url)
+    arguments.url = select_node(node_argument(arguments))
+    folder = directory_argument(arguments.url)
     if folder is not None:
-        if not is_node(folder):
+        if not is_node_directory(folder):
             from chandlery.node.cli.network import run_status
 
             return run_status(argparse.Namespace(directory=folder, json=arguments.json))
-        arguments.url = places_of(folder)[0].rpc_url
-    status = status_of(arguments.url, folder)
+        arguments.url = nodes_in_folder(folder)[0].rpc_url
+    status = fetch_status(arguments.url, folder)
     if arguments.json:
         print_json(status)
         return 0
@@ -70,9 +74,9 @@ def run(arguments: argparse.Namespace) -> int:
         [
             (
                 row["address"],
-                _yes(row["connected"]),
-                _trip(row),
-                "-" if row.get("self") else _yes(row.get("signs", True)),
+                _yes_no(row["connected"]),
+                _format_rtt(row),
+                "-" if row.get("self") else _yes_no(row.get("signs", True)),
                 ", ".join(row["heard"]) or "-",
             )
             for row in status["validators"]
@@ -81,16 +85,16 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def places_of(folder: Path) -> "list[NodePlace]":
+def nodes_in_folder(folder: Path) -> "list[LocalNode]":
     """Return the nodes in `folder`, which holds either a local network or a single
     node.
     """
     from chandlery.node.networks.layout import read_network, read_node
 
-    return [read_node(folder)] if is_node(folder) else read_network(folder)
+    return [read_node(folder)] if is_node_directory(folder) else read_network(folder)
 
 
-def status_of(url: str, node: Path | None = None) -> Any:
+def fetch_status(url: str, node: Path | None = None) -> Any:
     """Call `qbft_status` at `url`. If a node directory is given, authenticate with the
     RPC token from its node.toml.
     """
@@ -111,7 +115,10 @@ def network_status(status: Any, url: str) -> Status:
             raise CommandError(
                 f"{url} is a development chain, which has no validator network"
             )
-        if all(isinstance(status.get(name), kind) for name, kind in PARTS.items()):
+        if all(
+            isinstance(status.get(name), kind)
+            for name, kind in STATUS_FIELD_TYPES.items()
+        ):
             return cast("Status", status)
     raise CommandError(f"{url} returned a status that this version does not understand")
 
@@ -120,9 +127,9 @@ def summary(status: Status) -> list[tuple[str, str]]:
     """Return the labels and values that `status` prints above the validator table."""
     consensus = status["consensus"]
     head = status["head"]
-    when, ms = countdown(status), least_wait_ms(status)
+    time_left, ms = describe_countdown(status), min_network_latency_ms(status)
     return [
-        *([("not started", when)] if when else []),
+        *([("not started", time_left)] if time_left else []),
         ("chain", str(status["chain_id"])),
         ("head", f"{head['height']}  {head['hash']}  {head['age_s']:.1f} s old"),
         ("consensus", f"height {consensus['height']}, round {consensus['round']}"),
@@ -137,13 +144,13 @@ def summary(status: Status) -> list[tuple[str, str]]:
     ]
 
 
-def _trip(row: ValidatorStatus) -> str:
+def _format_rtt(row: ValidatorStatus) -> str:
     """Format the round-trip time to a validator."""
     ms = row.get("round_trip_ms")
     return "-" if ms is None or row.get("self") else f"{ms} ms"
 
 
-def _yes(value: bool) -> str:
+def _yes_no(value: bool) -> str:
     return "yes" if value else "no"
 
 
@@ -160,24 +167,24 @@ def configure_doctor(parser: argparse.ArgumentParser) -> None:
 
 def run_doctor(arguments: argparse.Namespace) -> int:
     """Print the diagnosis. The exit code is 1 if there is a problem."""
-    arguments.url = named_node(node_argument(arguments))
-    folder = folder_of(arguments.url)
+    arguments.url = select_node(node_argument(arguments))
+    folder = directory_argument(arguments.url)
     if folder is not None:
-        faults, notes = _examine(folder)
+        faults, notes = _diagnose_nodes(folder)
     else:
-        status = network_status(status_of(arguments.url), arguments.url)
+        status = network_status(fetch_status(arguments.url), arguments.url)
         faults = diagnose(status)
-        notes = [*remarks(status), *slow_python({"this node": status})]
+        notes = [*notices(status), *slow_python({"this node": status})]
     if arguments.json:
         document = {"healthy": not faults, "findings": faults, "remarks": notes}
         print_json(document)
     else:
         for sentence in [*(faults or ["all is well"]), *notes]:
             print(sentence)
-    return int(Exit.CHECK_FAILED if faults else Exit.OK)
+    return int(ExitCode.CHECK_FAILED if faults else ExitCode.OK)
 
 
-def _examine(directory: Path) -> tuple[list[str], list[str]]:
+def _diagnose_nodes(directory: Path) -> tuple[list[str], list[str]]:
     """Diagnose all nodes in a directory, and return a list of problems and a list of
     informational remarks.
 
@@ -185,28 +192,28 @@ def _examine(directory: Path) -> tuple[list[str], list[str]]:
     are taken from the status of the node with the highest block.
     """
     faults, notes = [], []
-    found: list[tuple[NodePlace, Status]] = []
-    places = places_of(directory)
-    for place in places:
+    statuses: list[tuple[LocalNode, Status]] = []
+    nodes = nodes_in_folder(directory)
+    for node in nodes:
         try:
-            status = status_of(place.rpc_url, place.directory)
-        except NoAnswer:
-            remedy = _remedy_for_silence(place)
-            faults.append(f"{place.name} does not answer at {place.rpc_url}: {remedy}")
+            status = fetch_status(node.rpc_url, node.directory)
+        except NoResponseError:
+            remedy = _unresponsive_node_advice(node)
+            faults.append(f"{node.name} does not answer at {node.rpc_url}: {remedy}")
         else:
-            found.append((place, network_status(status, place.rpc_url)))
-    if found:
-        _, witness = max(found, key=lambda item: int(item[1]["head"]["height"]))
+            statuses.append((node, network_status(status, node.rpc_url)))
+    if statuses:
+        _, witness = max(statuses, key=lambda item: int(item[1]["head"]["height"]))
         faults += [
-            _with_node_names(f.sentence, places) for f in network_findings(witness)
+            _with_node_names(f.sentence, nodes) for f in network_findings(witness)
         ]
-    for place, status in found:
-        faults += [f"{place.name}: {f.sentence}" for f in own_findings(status)]
-        notes += [f"{place.name}: {sentence}" for sentence in remarks(status)]
-    notes += slow_python({place.name: status for place, status in found})
-    look = _running_nodes_advice(directory)
+    for node, status in statuses:
+        faults += [f"{node.name}: {f.sentence}" for f in node_findings(status)]
+        notes += [f"{node.name}: {sentence}" for sentence in notices(status)]
+    notes += slow_python({place.name: status for place, status in statuses})
+    advice = _running_nodes_advice(directory)
     notes += _injected_faults(directory)
-    return [fault.replace(LOOK, look) for fault in faults], notes
+    return [fault.replace(NETWORK_STATUS_HINT, advice) for fault in faults], notes
 
 
 def _injected_faults(directory: Path) -> list[str]:
@@ -215,7 +222,7 @@ def _injected_faults(directory: Path) -> list[str]:
     from chandlery.node.networks.supervisor import active_faults
 
     try:
-        lines = active_faults(directory).sentences()
+        lines = active_faults(directory).describe()
     except ControlError:  # No supervisor runs these nodes.
         return []
     heal = f"`chandlery fault {quote(str(directory))} heal` ends it"
@@ -228,37 +235,39 @@ def _running_nodes_advice(directory: Path) -> str:
     For a local network, the advice names a command that lists its nodes. For a single
     node, the advice refers the user to the other validators' operators.
     """
-    if is_node(directory):
+    if is_node_directory(directory):
         return "their operators can find the cause with `chandlery doctor`"
     return f"`chandlery network status {quote(str(directory))}` shows which nodes run"
 
 
-def _remedy_for_silence(place: "NodePlace") -> str:
+def _unresponsive_node_advice(node: "LocalNode") -> str:
     """Return advice for a node of a local network that does not respond."""
     from chandlery.common.processes.children import ControlError
-    from chandlery.common.processes.control import CONTROL_SOCKET, call_control
+    from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
 
-    network, log = place.directory.parent, place.directory / "logs/node.log"
-    where = quote(str(network))
+    network, log = node.directory.parent, node.directory / "logs/node.log"
+    quoted_dir = quote(str(network))
     try:
-        rows = call_control(network / CONTROL_SOCKET, "list")["components"]
+        rows = call_control(network / CONTROL_SOCKET_FILE, "list")["components"]
     except ControlError:
-        command = f"chandlery start {quote(str(place.directory))}"
+        command = f"chandlery start {quote(str(node.directory))}"
         if (network / "descriptor.json").exists():
-            command = f"chandlery network up {where}"
+            command = f"chandlery network up {quoted_dir}"
     else:
-        state = next((row["state"] for row in rows if row["name"] == place.name), "")
+        state = next((row["state"] for row in rows if row["name"] == node.name), "")
         if state == "paused":
-            return f"it is paused; run `chandlery fault {where} resume {place.name}`"
+            return (
+                f"it is paused; run `chandlery fault {quoted_dir} resume {node.name}`"
+            )
         if state in {"starting", "running"}:
             return f"its process runs and may still be starting; see {log}"
-        command = f"chandlery fault {where} restart {place.name}"
+        command = f"chandlery fault {quoted_dir} restart {node.name}"
     return f"start it with `{command}`, and see {log} for why it stopped"
 
 
-def _with_node_names(sentence: str, places: "list[NodePlace]") -> str:
+def _with_node_names(sentence: str, nodes: "list[LocalNode]") -> str:
     """Insert each node's name before its address in a sentence."""
-    for place in places:
-        address = "0x" + place.address.hex()
-        sentence = sentence.replace(address, f"{place.name} {address}")
+    for node in nodes:
+        address = "0x" + node.address.hex()
+        sentence = sentence.replace(address, f"{node.name} {address}")
     return sentence

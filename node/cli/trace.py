@@ -15,25 +15,27 @@ from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Any
 
-from chandlery.common.commands import CommandError, Exit, add_json_flag, print_json
-from chandlery.common.jsonrpc import RpcAnswerError, call
+from chandlery.common.commands import CommandError, ExitCode, add_json_flag, print_json
+from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.common.node_urls import URL_HELP, rpc_url
-from chandlery.common.showing import shown_url
+from chandlery.common.showing import redact_url
 
-HASH = re.compile(r"(?:0[xX])?([0-9a-fA-F]{64})")
+HASH_PATTERN = re.compile(r"(?:0[xX])?([0-9a-fA-F]{64})")
 TIMEOUT_S = 120.0
 MAX_BYTES = 512 * 1024 * 1024
-DEPTH = 1_000
+MAX_JSON_DEPTH = 1_000
 """Maximum JSON nesting of a trace. Each nested call adds two levels."""
 MAX_CONTRACTS = 200
 """Maximum number of contracts whose bytecode is fetched to look up their names in the
 compiler output.
 """
 CALL_TRACER = {"tracer": "callTracer", "tracerConfig": {"withLog": True}}
-STEPS = {"disableStack": True, "disableStorage": True}
-DELEGATION = "0xef0100"
+OPCODE_TRACE_OPTIONS = {"disableStack": True, "disableStorage": True}
+DELEGATION_PREFIX = "0xef0100"
 METHOD_NOT_FOUND = -32601
-UNKNOWN_METHOD = re.compile("not exist|not available|not supported|not found|disabled")
+UNKNOWN_METHOD_PATTERN = re.compile(
+    "not exist|not available|not supported|not found|disabled"
+)
 COLOURS = {"call": "1", "event": "36", "error": "31", "gas": "2", "tree": "2"}
 
 
@@ -62,50 +64,51 @@ def run(arguments: argparse.Namespace) -> int:
     from chandlery.node.devchain.sources.project import Sources
 
     url, sources = rpc_url(arguments.url), Sources.read(arguments.sources)
-    found = HASH.fullmatch(arguments.hash.strip())
-    if found is None:
+    match = HASH_PATTERN.fullmatch(arguments.hash.strip())
+    if match is None:
         raise CommandError("a transaction hash must be 0x and 64 hexadecimal digits")
-    transaction = f"0x{found[1].lower()}"
+    transaction = f"0x{match[1].lower()}"
     receipt = _receipt(url, transaction)
-    trace = _traced(url, transaction, CALL_TRACER)
+    trace = _fetch_trace(url, transaction, CALL_TRACER)
     if arguments.json:
         print_json(trace)
-        return int(Exit.OK)
+        return int(ExitCode.OK)
     if isinstance(sys.stdout, io.TextIOWrapper):
         # Strings from contracts may contain characters that stdout cannot encode.
         # Escape them instead of failing.
         sys.stdout.reconfigure(errors="backslashreplace")
-    for line in _lines(url, sources, receipt, trace):
+    for line in _call_tree_lines(url, sources, receipt, trace):
         print(line)
-    return int(Exit.OK)
+    return int(ExitCode.OK)
 
 
 def _receipt(url: str, transaction: str) -> Mapping[str, Any]:
     """Return a transaction's receipt. If it has no receipt, raise CommandError saying
     whether the transaction is pending, dropped or unknown.
     """
-    from chandlery.node.devchain.sources.interfaces import printable
+    from chandlery.node.devchain.sources.interfaces import escape_control_characters
 
     receipt = call(url, "eth_getTransactionReceipt", transaction)
     if isinstance(receipt, dict):
         return receipt
     status = _status(url, transaction)
-    why = printable(str(status.get("message") or ""))
+    reason = escape_control_characters(str(status.get("message") or ""))
     if status.get("status") == "dropped":
         raise CommandError(
-            f"the transaction was dropped ({why}); it can be sent again",
-            Exit.CHECK_FAILED,
+            f"the transaction was dropped ({reason}); it can be sent again",
+            ExitCode.CHECK_FAILED,
         )
     if call(url, "eth_getTransactionByHash", transaction):
         raise CommandError(
-            f"the transaction waits for a block: {why or 'trace it when it is in one'}",
-            Exit.CHECK_FAILED,
+            "the transaction waits for a block: "
+            f"{reason or 'trace it when it is in one'}",
+            ExitCode.CHECK_FAILED,
         )
     chain_id = int(call(url, "eth_chainId"), 16)
     raise CommandError(
-        f"the chain at {shown_url(url)} (chain id {chain_id}) has no such transaction: "
-        "name another node with --url",
-        Exit.CHECK_FAILED,
+        f"the chain at {redact_url(url)} (chain id {chain_id}) has no such "
+        "transaction: name another node with --url",
+        ExitCode.CHECK_FAILED,
     )
 
 
@@ -115,12 +118,12 @@ def _status(url: str, transaction: str) -> Mapping[str, Any]:
     """
     try:
         status = call(url, "chandlery_getTransactionStatus", transaction)
-    except RpcAnswerError:
+    except RpcResponseError:
         return {}
     return status if isinstance(status, dict) else {}
 
 
-def _traced(url: str, transaction: str, tracer: Mapping[str, Any]) -> Any:
+def _fetch_trace(url: str, transaction: str, tracer: Mapping[str, Any]) -> Any:
     try:
         return call(
             url,
@@ -128,66 +131,72 @@ def _traced(url: str, transaction: str, tracer: Mapping[str, Any]) -> Any:
             *(transaction, tracer),
             timeout_s=TIMEOUT_S,
             most_bytes=MAX_BYTES,
-            depth=DEPTH,
+            depth=MAX_JSON_DEPTH,
         )
-    except RpcAnswerError as error:
-        if error.code != METHOD_NOT_FOUND and not UNKNOWN_METHOD.search(str(error)):
+    except RpcResponseError as error:
+        if error.code != METHOD_NOT_FOUND and not UNKNOWN_METHOD_PATTERN.search(
+            str(error)
+        ):
             raise
         raise CommandError(
-            f"the node at {shown_url(url)} does not offer debug_traceTransaction "
+            f"the node at {redact_url(url)} does not offer debug_traceTransaction "
             f"({error}): ask an archive node that does, such as geth with "
             "--http.api eth,debug",
-            Exit.CHECK_FAILED,
+            ExitCode.CHECK_FAILED,
         ) from None
 
 
-def _lines(
+def _call_tree_lines(
     url: str, sources: Any, receipt: Mapping[str, Any], trace: Mapping[str, Any]
 ) -> Iterator[str]:
     from chandlery.node.devchain.output import failing_line
-    from chandlery.node.devchain.sources.interfaces import address_of
-    from chandlery.node.devchain.traces import Contracts, tree_lines
+    from chandlery.node.devchain.sources.interfaces import parse_address
+    from chandlery.node.devchain.traces import TraceContracts, tree_lines
     from chandlery.node.primitives.keccak import to_checksum_address
 
     block = receipt["blockNumber"]
-    codes = _codes(url, block, trace) if sources else {}
+    codes = _fetch_codes(url, block, trace) if sources else {}
     published = {
         entry.name: entry.load()()
         for entry in entry_points(group="chandlery.interfaces")
     }
-    contracts = Contracts(sources, codes, published)
-    state = _paint("error", "failed") if trace.get("error") else "ok"
+    contracts = TraceContracts(sources, codes, published)
+    state = _colorize("error", "failed") if trace.get("error") else "ok"
     gas = int(receipt["gasUsed"], 16)
-    sender = to_checksum_address(address_of(receipt["from"]))
+    sender = to_checksum_address(parse_address(receipt["from"]))
     yield f"block {int(block, 16)}, {state}, {gas:,} gas, from {sender}"
     yield ""
-    yield from tree_lines(trace, contracts, _paint)
+    yield from tree_lines(trace, contracts, _colorize)
     if trace.get("error") and sources:
-        steps = _traced(url, receipt["transactionHash"], STEPS)["structLogs"]
+        steps = _fetch_trace(url, receipt["transactionHash"], OPCODE_TRACE_OPTIONS)[
+            "structLogs"
+        ]
         line = failing_line(sources, trace, steps, lambda at: codes.get(at, b""))
         if line:
-            yield f"\n{_paint('error', 'failed at')} {line}"
+            yield f"\n{_colorize('error', 'failed at')} {line}"
     if contracts.names:
         yield ""
-    for at, name in contracts.names.items():
-        yield f"{name}  {to_checksum_address(at)}"
+    for address, name in contracts.names.items():
+        yield f"{name}  {to_checksum_address(address)}"
 
 
-def _codes(url: str, block: str, trace: Mapping[str, Any]) -> dict[Any, bytes]:
+def _fetch_codes(url: str, block: str, trace: Mapping[str, Any]) -> dict[Any, bytes]:
     """Return the code of each called address, following EIP-7702 delegations."""
-    from chandlery.node.devchain.sources.interfaces import address_of
+    from chandlery.node.devchain.sources.interfaces import parse_address
 
-    called = dict.fromkeys(_called(trace))
+    called = dict.fromkeys(_called_addresses(trace))
     codes = {}
-    for at in list(called)[:MAX_CONTRACTS]:
-        code = call(url, "eth_getCode", at, block)
-        if code.startswith(DELEGATION):
-            code = call(url, "eth_getCode", "0x" + code[len(DELEGATION) :], block)
-        codes[address_of(at)] = bytes.fromhex(code[2:])
+    for address in list(called)[:MAX_CONTRACTS]:
+        code = call(url, "eth_getCode", address, block)
+        if code.startswith(DELEGATION_PREFIX):
+            code = call(
+                url, "eth_getCode", "0x" + code[len(DELEGATION_PREFIX) :], block
+            )
+        codes[parse_address(address)] = bytes.fromhex(code[2:])
     return codes
 
 
-def _called(trace: Mapping[str, Any]) -> Iterator[str]:
+def _called_addresses(trace: Mapping[str, Any]) -> Iterator[str]:
     waiting = [trace]
     while waiting:
         call_ = waiting.pop()
@@ -196,9 +205,9 @@ def _called(trace: Mapping[str, Any]) -> Iterator[str]:
         waiting += reversed(call_.get("calls") or ())
 
 
-def _paint(what: str, text: str) -> str:
+def _colorize(label: str, text: str) -> str:
     """Colour text if stdout is a terminal and NO_COLOR is not set (no-color.org)."""
     is_plain = os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb"
     if is_plain or not sys.stdout.isatty():
         return text
-    return f"\033[{COLOURS[what]}m{text}\033[0m"
+    return f"\033[{COLOURS[label]}m{text}\033[0m"

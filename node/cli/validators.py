@@ -15,27 +15,33 @@ from typing import Any
 
 from chandlery.common.commands import (
     CommandError,
-    Exit,
+    ExitCode,
     add_json_flag,
     print_json,
     print_table,
 )
 from chandlery.common.documents import did_you_mean
-from chandlery.common.endpoints import VARIABLE, url_here
-from chandlery.common.jsonrpc import NoAnswer, RpcAnswerError, call
+from chandlery.common.endpoints import ENDPOINT_ENV_VAR, local_url
+from chandlery.common.jsonrpc import NoResponseError, RpcResponseError, call
 from chandlery.common.node_urls import NODE_HELP, rpc_url
-from chandlery.node.app.reachability import hindrance, reaches_itself
+from chandlery.node.app.reachability import is_reachable, unreachable_reason
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
 from chandlery.node.cli.arguments import account, add_node_argument, node_argument
-from chandlery.node.networks.voting import BEHIND_MAX, Ballots, data_of, endowment, send
+from chandlery.node.networks.voting import (
+    MAX_LAG_BLOCKS,
+    VoteReader,
+    candidate_funding_wei,
+    encode_call_data,
+    send_as_node,
+)
 from chandlery.node.primitives.types import Address
 
 POLL_S = 0.2
 READY_TIMEOUT_S = 30.0
 OPEN_PROPOSAL_REASON = "your last candidate still waits"
 """The contract's revert reason when a validator already has an open proposal."""
-BLOCKS = ("latest", "earliest", "pending", "safe", "finalized")
-VOTES = {
+BLOCK_TAGS = ("latest", "earliest", "pending", "safe", "finalized")
+VOTE_COMMANDS = {
     "propose": ("propose(address)", "propose a candidate, and vote for it"),
     "vote": ("vote_for(address)", "vote for a candidate"),
     "remove": ("vote_against(address)", "vote to remove a validator"),
@@ -59,15 +65,15 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     add_json_flag(listing)
     listing.set_defaults(run=run_list)
-    for name, (signature, text) in VOTES.items():
+    for name, (signature, text) in VOTE_COMMANDS.items():
         action = actions.add_parser(name, help=text)
         action.add_argument("address", help="the address of the candidate or validator")
-        add_sender(action)
+        add_sender_arguments(action)
         action.set_defaults(run=run_vote, signature=signature)
     accept = actions.add_parser(
         "accept", help="become a validator after a quorum has voted for you"
     )
-    add_sender(accept)
+    add_sender_arguments(accept)
     accept.add_argument(
         "--anyway",
         action="store_true",
@@ -75,12 +81,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "the chain",
     )
     accept.set_defaults(run=run_accept)
-    leave = actions.add_parser("leave", help="vote to remove your own validator")
-    add_sender(leave)
-    leave.set_defaults(run=run_leave)
+    leave_parser = actions.add_parser("leave", help="vote to remove your own validator")
+    add_sender_arguments(leave_parser)
+    leave_parser.set_defaults(run=run_leave)
 
 
-def add_sender(action: argparse.ArgumentParser) -> None:
+def add_sender_arguments(action: argparse.ArgumentParser) -> None:
     """Add the options that select the key that signs a vote, and the JSON-RPC URL to
     which the vote is sent.
     """
@@ -93,7 +99,7 @@ def add_sender(action: argparse.ArgumentParser) -> None:
     action.add_argument(
         "--rpc",
         metavar="URL|DIR",
-        help=f"{NODE_HELP} (default: {VARIABLE}, or the node of --node)",
+        help=f"{NODE_HELP} (default: {ENDPOINT_ENV_VAR}, or the node of --node)",
     )
     add_json_flag(action)
 
@@ -102,22 +108,26 @@ def run_list(arguments: argparse.Namespace) -> int:
     """Print the validators and the candidates, with their votes."""
     arguments.url = rpc_url(node_argument(arguments))
     members = call(
-        arguments.url, "qbft_getValidatorsByBlockNumber", _block(arguments.block)
+        arguments.url, "qbft_getValidatorsByBlockNumber", _parse_block(arguments.block)
     )
     status = call(arguments.url, "qbft_status")
-    known: dict[str, Any] = {row["address"]: row for row in status["validators"]}
-    ballots = Ballots(arguments.url, _block(arguments.block))
+    rows_by_address: dict[str, Any] = {
+        row["address"]: row for row in status["validators"]
+    }
+    ballots = VoteReader(arguments.url, _parse_block(arguments.block))
     rows = [
         {
             "address": member,
-            "connected": known.get(member, {}).get("connected"),
+            "connected": rows_by_address.get(member, {}).get("connected"),
             "removal": ballots.voters(member, members),
         }
         for member in members
     ]
     peers = {peer["address"]: peer for peer in status["peers"]}
     candidates = [
-        _candidate(one, ballots.voters(one, members), members, status, peers.get(one))
+        _describe_candidate(
+            one, ballots.voters(one, members), members, status, peers.get(one)
+        )
         for one in ballots.candidates()
     ]
     if arguments.json:
@@ -138,7 +148,7 @@ def run_list(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _candidate(
+def _describe_candidate(
     address: str,
     voters: list[str],
     members: list[str],
@@ -151,13 +161,13 @@ def _candidate(
     whether the candidate is connected to the queried node, and by how many blocks the
     candidate lags.
     """
-    is_asked = address == status["node"]
-    height = status["head"]["height"] if is_asked else peer and peer["height"]
+    is_queried_node = address == status["node"]
+    height = status["head"]["height"] if is_queried_node else peer and peer["height"]
     return {
         "address": address,
         "voted": voters,
         "missing": [member for member in members if member not in voters],
-        "connected": is_asked or peer is not None,
+        "connected": is_queried_node or peer is not None,
         "height": height,
         "behind": None if height is None else max(0, status["head"]["height"] - height),
     }
@@ -172,7 +182,7 @@ def _print_candidate(row: dict[str, Any], needed: int) -> None:
         print("  may accept: `chandlery validators accept --node DIR` on its machine")
     if not row["connected"]:
         print("  its node is not connected to this one")
-    elif row["behind"] > BEHIND_MAX:
+    elif row["behind"] > MAX_LAG_BLOCKS:
         print(f"  its node is {row['behind']} blocks behind")
     else:
         print("  its node has all blocks")
@@ -187,36 +197,37 @@ def run_accept(arguments: argparse.Namespace) -> int:
     arguments.rpc = rpc_url(arguments.rpc, arguments.node)
     arguments.signature, arguments.address = "accept()", None
     deadline = time.monotonic() + READY_TIMEOUT_S
-    told = ""
-    while not arguments.anyway and (why := _why_not_ready(arguments)):
+    last_reason = ""
+    while not arguments.anyway and (reason := _not_ready_reason(arguments)):
         if time.monotonic() > deadline:
             raise CommandError(
-                f"{why}: as a validator it could stop the chain. Fix that first, or "
+                f"{reason}: as a validator it could stop the chain. Fix that first, or "
                 "add --anyway",
-                Exit.CHECK_FAILED,
+                ExitCode.CHECK_FAILED,
             )
-        if why != told:
-            print(f"waiting: {why}", file=sys.stderr)
-            told = why
+        if reason != last_reason:
+            print(f"waiting: {reason}", file=sys.stderr)
+            last_reason = reason
         time.sleep(POLL_S)
-    _warn_if_closed(arguments)
+    _warn_if_unreachable(arguments)
     return run_vote(arguments)
 
 
-def _warn_if_closed(arguments: argparse.Namespace) -> None:
+def _warn_if_unreachable(arguments: argparse.Namespace) -> None:
     """Warn if this node's peer-to-peer port seems unreachable from other machines.
 
     As a test, this command connects to the node's public address. Some routers block
     such connections from inside their own network, so a failed test is only a warning.
     """
     try:
-        own = _own_status(arguments)
-    except NoAnswer:
+        own_status = _own_status(arguments)
+    except NoResponseError:
         return
-    if not reaches_itself(own):
+    if not is_reachable(own_status):
         print(
             "No peer has dialled this node yet, and it cannot reach itself at "
-            f"{own['endpoint']}: is the port open, and forwarded by your router? Some "
+            f"{own_status['endpoint']}: is the port open, and forwarded by your "
+            "router? Some "
             "routers do not let a machine reach its own public address; in that "
             "case, ask a validator's operator to run `chandlery doctor`. The chain "
             "halts if the validators cannot reach a node that they need.",
@@ -225,31 +236,31 @@ def _warn_if_closed(arguments: argparse.Namespace) -> None:
 
 
 def _own_status(arguments: argparse.Namespace) -> Any:
-    """Return the `qbft_status` of the candidate's node. Raises NoAnswer."""
+    """Return the `qbft_status` of the candidate's node. Raises NoResponseError."""
     from chandlery.node.config import load_config
 
     rpc = load_config(arguments.node).rpc
-    return call(url_here(rpc.host, rpc.port), "qbft_status", token=rpc.token)
+    return call(local_url(rpc.host, rpc.port), "qbft_status", token=rpc.token)
 
 
-def _why_not_ready(arguments: argparse.Namespace) -> str:
+def _not_ready_reason(arguments: argparse.Namespace) -> str:
     """Return why the candidate's node is not ready to sign, or "" if it is ready."""
     from chandlery.node.chain.validators import quorum
 
     try:
-        own = _own_status(arguments)
-    except NoAnswer as error:
+        own_status = _own_status(arguments)
+    except NoResponseError as error:
         return f"the node in {arguments.node} does not answer ({error})"
-    if not own.get("consensus", {}).get("can_sign", True):
-        return f"the node cannot sign yet, because {own['consensus']['signing']}"
+    if not own_status.get("consensus", {}).get("can_sign", True):
+        return f"the node cannot sign yet, because {own_status['consensus']['signing']}"
     # `--rpc` may be the candidate's own node, so its peers' heights count too.
     height = call(arguments.rpc, "qbft_status")["head"]["height"]
-    members = {row.get("address") for row in own["validators"]}
-    peers = [peer for peer in own.get("peers", ()) if peer["address"] in members]
+    members = {row.get("address") for row in own_status["validators"]}
+    peers = [peer for peer in own_status.get("peers", ()) if peer["address"] in members]
     height = max([height, *(peer["height"] for peer in peers)])
-    if own["head"]["height"] < height - BEHIND_MAX:
-        return f"the node has {own['head']['height']} of {height} blocks"
-    others = [row for row in own["validators"] if not row["self"]]
+    if own_status["head"]["height"] < height - MAX_LAG_BLOCKS:
+        return f"the node has {own_status['head']['height']} of {height} blocks"
+    others = [row for row in own_status["validators"] if not row["self"]]
     reached = sum(row["connected"] for row in others)
     needed = quorum(len(others) + 1) - 1
     if reached < needed:
@@ -257,23 +268,23 @@ def _why_not_ready(arguments: argparse.Namespace) -> str:
             f"the node reaches {reached} of {len(others)} validators, but needs "
             f"{needed}"
         )
-    return hindrance(own)
+    return unreachable_reason(own_status)
 
 
 def run_leave(arguments: argparse.Namespace) -> int:
     """Vote to remove this validator, and print how many more votes are needed."""
     from chandlery.node.storage.keystore import node_address
 
-    own = "0x" + node_address(arguments.node).hex()
-    arguments.signature, arguments.address = VOTES["remove"][0], own
+    own_address = "0x" + node_address(arguments.node).hex()
+    arguments.signature, arguments.address = VOTE_COMMANDS["remove"][0], own_address
     code = run_vote(arguments)
-    ballots = Ballots(arguments.rpc, "latest")
+    ballots = VoteReader(arguments.rpc, "latest")
     members = call(arguments.rpc, "qbft_getValidatorsByBlockNumber", "latest")
-    if own in members and not arguments.json:
-        left = ballots.quorum() - ballots.count(own)
+    if own_address in members and not arguments.json:
+        left = ballots.quorum() - ballots.vote_count(own_address)
         print(
             f"{left} more votes are needed; until then keep this node running. The "
-            f"others run: chandlery validators remove {own} --node DIR"
+            f"others run: chandlery validators remove {own_address} --node DIR"
         )
     return code
 
@@ -284,27 +295,27 @@ def run_vote(arguments: argparse.Namespace) -> int:
     """
     arguments.rpc = rpc_url(arguments.rpc, arguments.node)
     address = arguments.address and "0x" + account(arguments.address).hex()
-    if arguments.signature == VOTES["drop"][0]:
+    if arguments.signature == VOTE_COMMANDS["drop"][0]:
         _retract_own_vote(arguments, address)
-    data = bytes.fromhex(data_of(arguments.signature, address)[2:])
+    data = bytes.fromhex(encode_call_data(arguments.signature, address)[2:])
     try:
-        receipt = send(arguments.rpc, arguments.node, VALIDATOR_CONTRACT, data)
-    except RpcAnswerError as error:
+        receipt = send_as_node(arguments.rpc, arguments.node, VALIDATOR_CONTRACT, data)
+    except RpcResponseError as error:
         if OPEN_PROPOSAL_REASON not in str(error):
             raise
         raise CommandError(
             f"{error}: see `chandlery validators list`; remove a mistaken candidate "
             "with `chandlery validators drop 0x... --node DIR`",
-            Exit.CHECK_FAILED,
+            ExitCode.CHECK_FAILED,
         ) from None
-    if arguments.signature == VOTES["propose"][0] and address is not None:
+    if arguments.signature == VOTE_COMMANDS["propose"][0] and address is not None:
         _fund_candidate(arguments, address)
     if arguments.json:
         print_json(receipt)
     else:
-        what = arguments.signature.split("(")[0].replace("_", " ")
-        print(f"{what}: final in block {int(receipt['blockNumber'], 16)}")
-    return int(Exit.OK)
+        action = arguments.signature.split("(")[0].replace("_", " ")
+        print(f"{action}: final in block {int(receipt['blockNumber'], 16)}")
+    return int(ExitCode.OK)
 
 
 def _retract_own_vote(arguments: argparse.Namespace, candidate: str) -> None:
@@ -316,23 +327,25 @@ def _retract_own_vote(arguments: argparse.Namespace, candidate: str) -> None:
     from chandlery.node.storage.keystore import node_address
 
     members = call(arguments.rpc, "qbft_getValidatorsByBlockNumber", "latest")
-    voters = Ballots(arguments.rpc, "latest").voters(candidate, members)
-    own = "0x" + node_address(arguments.node).hex()
-    if others := [voter for voter in voters if voter != own]:
+    voters = VoteReader(arguments.rpc, "latest").voters(candidate, members)
+    own_address = "0x" + node_address(arguments.node).hex()
+    if others := [voter for voter in voters if voter != own_address]:
         raise CommandError(
             f"{', '.join(others)} voted for {candidate}: it is dropped once each of "
             f"them runs `chandlery validators retract {candidate} --node DIR`"
         )
-    if own in voters:
-        data = bytes.fromhex(data_of(VOTES["retract"][0], candidate)[2:])
-        send(arguments.rpc, arguments.node, VALIDATOR_CONTRACT, data)
+    if own_address in voters:
+        data = bytes.fromhex(
+            encode_call_data(VOTE_COMMANDS["retract"][0], candidate)[2:]
+        )
+        send_as_node(arguments.rpc, arguments.node, VALIDATOR_CONTRACT, data)
 
 
 def _fund_candidate(arguments: argparse.Namespace, candidate: str) -> None:
     """Send ether from the proposing validator to the candidate. The candidate needs the
     ether to pay transaction fees when it accepts its election and when it votes later.
     """
-    wei = endowment(arguments.rpc)
+    wei = candidate_funding_wei(arguments.rpc)
     if int(call(arguments.rpc, "eth_getBalance", candidate, "latest"), 16) < wei:
         print(
             f"sending {candidate} {wei / 10**18:g} ether from this node's account "
@@ -340,17 +353,17 @@ def _fund_candidate(arguments: argparse.Namespace, candidate: str) -> None:
             file=sys.stderr,
         )
         to = Address(bytes.fromhex(candidate[2:]))
-        send(arguments.rpc, arguments.node, to, b"", wei)
+        send_as_node(arguments.rpc, arguments.node, to, b"", wei)
 
 
-def _block(text: str) -> str:
+def _parse_block(text: str) -> str:
     """Convert a block height or tag to its JSON-RPC form. Raises CommandError."""
     text = text.strip().lower()
     if text.isascii() and text.isdecimal():
         return hex(int(text))
-    if text in BLOCKS or re.fullmatch("0x[0-9a-f]{1,64}", text):
+    if text in BLOCK_TAGS or re.fullmatch("0x[0-9a-f]{1,64}", text):
         return text
     raise CommandError(
-        f"--block must be a height or one of {', '.join(BLOCKS)}; "
-        f"{did_you_mean(text, BLOCKS)}"
+        f"--block must be a height or one of {', '.join(BLOCK_TAGS)}; "
+        f"{did_you_mean(text, BLOCK_TAGS)}"
     )

@@ -9,8 +9,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from chandlery.common.commands import CommandError, Exit, add_json_flag, print_json
-from chandlery.node.cli.arguments import account, add_trust, trusted
+from chandlery.common.commands import CommandError, ExitCode, add_json_flag, print_json
+from chandlery.node.cli.arguments import (
+    account,
+    add_trust_arguments,
+    load_trusted_genesis,
+)
 
 if TYPE_CHECKING:
     from chandlery.node.chain.genesis import Genesis
@@ -31,7 +35,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         metavar="ORDER.json",
         help="a receipt from `chandlery shop receipt` or the storefront",
     )
-    add_trust(parser)
+    add_trust_arguments(parser)
     parser.add_argument(
         "--shop",
         metavar="ADDRESS",
@@ -43,15 +47,15 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Verify the receipt and print the result. The exit code is 1 if it is invalid."""
-    from chandlery.common.documents import Unreadable, parse_json, read_bytes
+    from chandlery.common.documents import UnreadableInputError, parse_json, read_bytes
     from chandlery.node.chain.proofs import ProofInvalid, verify_order
 
     shop = None if arguments.shop is None else account(arguments.shop)
-    genesis = trusted(arguments)
+    genesis = load_trusted_genesis(arguments)
     receipt = read_bytes(arguments.receipt)
     try:
         document = parse_json(receipt, str(arguments.receipt))
-    except Unreadable as error:
+    except UnreadableInputError as error:
         raise CommandError(f"the receipt is not JSON: {error}") from None
     try:
         proven = verify_order(document, genesis)
@@ -64,15 +68,15 @@ def run(arguments: argparse.Namespace) -> int:
             print_json({"valid": False, "reason": str(error)})
         else:
             print(f"INVALID  {error}")
-        return int(Exit.CHECK_FAILED)
+        return int(ExitCode.CHECK_FAILED)
     if arguments.json:
-        print_json({"valid": True, **_verdict(proven)})
+        print_json({"valid": True, **_result_json(proven)})
     else:
         _print_verdict(proven, genesis.digest)
-    return int(Exit.OK)
+    return int(ExitCode.OK)
 
 
-def _verdict(proven: "ProvenOrder") -> dict[str, Any]:
+def _result_json(proven: "ProvenOrder") -> dict[str, Any]:
     signed, validators = proven.signatures
     return {
         "shop": "0x" + proven.shop.hex(),
@@ -95,9 +99,9 @@ def _print_verdict(proven: "ProvenOrder", genesis_hash: bytes) -> None:
         f"{placed['size']}, scent {placed['scent']}; {placed['total']} wei in all"
     )
     for event in proven.events:
-        moment = datetime.fromtimestamp(event["time"], UTC).isoformat(" ")
+        timestamp = datetime.fromtimestamp(event["time"], UTC).isoformat(" ")
         status = event.get("status", "placed and paid")
-        print(f"         {moment}  block {event['block']}: {status}")
+        print(f"         {timestamp}  block {event['block']}: {status}")
     print(
         f"final    {signed} of {validators} validators signed the last of these blocks;"
         f" trusted: genesis 0x{genesis_hash.hex()}"
@@ -111,7 +115,7 @@ DEFAULT_PORT = 8555
 def configure_gateway(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery gateway`."""
     parser.description = "Run a local JSON-RPC endpoint that verifies nodes' responses."
-    add_trust(parser)
+    add_trust_arguments(parser)
     parser.add_argument(
         "--rpc",
         "--node",
@@ -136,7 +140,7 @@ def run_gateway(arguments: argparse.Namespace) -> int:
     from chandlery.node.app.logs import configure_logging
     from chandlery.node.config import LogConfig
 
-    genesis = trusted(arguments)
+    genesis = load_trusted_genesis(arguments)
     urls = [rpc_url(url) for url in arguments.node]
     configure_logging(LogConfig())
     asyncio.run(_serve(genesis, urls, arguments.port))

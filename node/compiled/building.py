@@ -18,17 +18,17 @@ from importlib.metadata import requires, version
 from importlib.util import find_spec
 from pathlib import Path
 
-from chandlery.common.installed import how_to_get_extras
+from chandlery.common.installed import extras_install_hint
 from chandlery.node.compiled.loading import (
-    CHECKSUM,
-    GROUP,
+    CHECKSUM_FILE,
     MODULES,
-    checksum_of,
-    file_of,
+    MYPYC_GROUP,
+    build_checksum,
+    extension_path,
 )
-from chandlery.node.compiled.preparing import prepared
+from chandlery.node.compiled.preparing import rewrite_for_mypyc
 
-CHECKING = (
+MYPY_FLAGS = (
     "--config-file=",
     "--follow-imports=silent",
     # Hide third-party packages from mypyc, so that the compiled code does not depend on
@@ -36,19 +36,19 @@ CHECKING = (
     "--no-site-packages",
     "--ignore-missing-imports",
 )
-TRANSLATE = f"""
+TRANSLATE_SCRIPT = f"""
 import json, sys
 from mypyc.build import mypycify
-made = mypycify(sys.argv[1:], multi_file=True, group_name={GROUP!r})
+made = mypycify(sys.argv[1:], multi_file=True, group_name={MYPYC_GROUP!r})
 print(json.dumps([made[0].include_dirs, {{m.name: m.sources for m in made}}]))
 """
-TRY = """
+SMOKE_TEST_SCRIPT = """
 import pathlib, sys
 from chandlery.node.compiled.loading import MODULES, load
 load(pathlib.Path(sys.argv[1]))
 for name in MODULES: __import__(name)
 """
-COMPILING = (
+COMPILER_FLAGS = (
     "-c",
     "-O1",
     "-fno-plt",
@@ -58,72 +58,79 @@ COMPILING = (
     "-fPIC",
     "-fvisibility=hidden",
 )
-LINKING = {"darwin": ("-bundle", "-undefined", "dynamic_lookup")}
+LINKER_FLAGS = {"darwin": ("-bundle", "-undefined", "dynamic_lookup")}
 MAX_COMPILERS = 8
 """Maximum number of parallel C compilers. Each needs a few hundred megabytes."""
 PROGRESS_STEPS = 4
 
 
-class NotCompiled(Exception):
+class CompilationFailed(Exception):
     """Compilation failed. The message gives the cause and, if known, the fix."""
 
 
 def build(files: dict[str, bytes], place: Path, say: Callable[[str], None]) -> bool:
     """Compile the sources `files` into the directory `place`, and delete older builds.
 
-    Return True if a working build already existed. Raises NotCompiled or OSError.
+    Return True if a working build already existed. Raises CompilationFailed or OSError.
     """
     if place.is_dir():
-        with suppress(NotCompiled):  # If the existing build fails to load, rebuild it.
-            _try(place)
+        with suppress(
+            CompilationFailed
+        ):  # If the existing build fails to load, rebuild it.
+            _smoke_test(place)
             return True
     compiler = _compiler()
     place.parent.mkdir(exist_ok=True)
     say("compiling the node to reduce its CPU use (about a minute, only once)")
     with (
         tempfile.TemporaryDirectory() as work,
-        tempfile.TemporaryDirectory(dir=place.parent, prefix=".") as beside,
+        tempfile.TemporaryDirectory(dir=place.parent, prefix=".") as temp_dir,
     ):
-        made = Path(beside, place.name)
-        made.mkdir()
+        staging_dir = Path(temp_dir, place.name)
+        staging_dir.mkdir()
         includes, parts = _translate(files, Path(work))
-        command = [*compiler, *COMPILING, *(f"-I{folder}" for folder in includes)]
+        command = [*compiler, *COMPILER_FLAGS, *(f"-I{folder}" for folder in includes)]
         _compile(command, [c for own in parts.values() for c in own], Path(work), say)
-        linking = [*compiler, *LINKING.get(sys.platform, ["-shared"])]
-        for name, own in parts.items():
-            objects = [f"{c}.o" for c in own]
-            _run([*linking, *objects, "-o", str(file_of(name, made))], Path(work))
-        (made / CHECKSUM).write_bytes(checksum_of(made))
-        _try(made)
+        linking = [*compiler, *LINKER_FLAGS.get(sys.platform, ["-shared"])]
+        for name, part_files in parts.items():
+            objects = [f"{c}.o" for c in part_files]
+            _run(
+                [*linking, *objects, "-o", str(extension_path(name, staging_dir))],
+                Path(work),
+            )
+        (staging_dir / CHECKSUM_FILE).write_bytes(build_checksum(staging_dir))
+        _smoke_test(staging_dir)
         for other in place.parent.glob("[0-9a-f]" * len(place.name)):
             shutil.rmtree(other)
-        made.rename(place)
+        staging_dir.rename(place)
     return False
 
 
-def _try(place: Path) -> None:
-    _run([sys.executable, "-P", "-c", TRY, str(place)], place)
+def _smoke_test(build_dir: Path) -> None:
+    _run([sys.executable, "-P", "-c", SMOKE_TEST_SCRIPT, str(build_dir)], build_dir)
 
 
 def _compiler() -> list[str]:
-    """Return the C compiler's command. Raises NotCompiled if a tool is missing."""
+    """Return the C compiler's command. Raises CompilationFailed if a tool is
+    missing.
+    """
     if not all(map(find_spec, ("mypyc", "setuptools"))):
-        raise NotCompiled(f"mypyc is needed: {how_to_get_extras('compile')}")
+        raise CompilationFailed(f"mypyc is needed: {extras_install_hint('compile')}")
     mypy = f"mypy=={version('mypy')}"
     if mypy not in [line.split(";")[0].strip() for line in requires("chandlery") or ()]:
-        raise NotCompiled(
-            f"the output of {mypy} is not tested: {how_to_get_extras('compile')}"
+        raise CompilationFailed(
+            f"the output of {mypy} is not tested: {extras_install_hint('compile')}"
         )
-    words = shlex.split(os.environ.get("CC", "")) or ["cc"]
-    if not shutil.which(words[0]):
-        raise NotCompiled(
-            f"a C compiler is needed, but {words[0]} was not found (apt install "
+    cc_command = shlex.split(os.environ.get("CC", "")) or ["cc"]
+    if not shutil.which(cc_command[0]):
+        raise CompilationFailed(
+            f"a C compiler is needed, but {cc_command[0]} was not found (apt install "
             "build-essential; xcode-select --install)"
         )
     headers = sysconfig.get_path("include")
     if not Path(headers, "Python.h").exists():
-        raise NotCompiled("Python.h is needed (apt install python3-dev)")
-    return [*words, f"-I{headers}"]
+        raise CompilationFailed("Python.h is needed (apt install python3-dev)")
+    return [*cc_command, f"-I{headers}"]
 
 
 def _translate(
@@ -137,45 +144,48 @@ def _translate(
     paths = [f"{module.replace('.', '/')}.py" for module in MODULES]
     for path in paths:
         try:
-            text = prepared((work / path).read_text("utf-8"), path)
+            text = rewrite_for_mypyc((work / path).read_text("utf-8"), path)
         except (SyntaxError, ValueError) as error:
-            raise NotCompiled(f"{path}: {error}") from error
+            raise CompilationFailed(f"{path}: {error}") from error
         (work / path).write_text(text, "utf-8")
-    said = _run([sys.executable, "-P", "-c", TRANSLATE, *CHECKING, *paths], work)
-    includes, parts = json.loads(said.splitlines()[-1])
+    output = _run(
+        [sys.executable, "-P", "-c", TRANSLATE_SCRIPT, *MYPY_FLAGS, *paths], work
+    )
+    includes, parts = json.loads(output.splitlines()[-1])
     return includes, parts
 
 
 def _compile(
-    command: list[str], files: list[str], work: Path, say: Callable[[str], None]
+    command: list[str], files: list[str], work: Path, report: Callable[[str], None]
 ) -> None:
     sizes = {file: (work / file).stat().st_size for file in files}
     files = sorted(files, key=sizes.__getitem__, reverse=True)
-    total, done, told = sum(sizes.values()), 0, 0
+    total, done, reported = sum(sizes.values()), 0, 0
 
-    def one(file: str) -> int:
+    def compile_file(file: str) -> int:
         _run([*command, file, "-o", f"{file}.o"], work)
         return sizes[file]
 
     with ThreadPoolExecutor(min(MAX_COMPILERS, os.cpu_count() or 1)) as threads:
-        for size in threads.map(one, files):
+        for size in threads.map(compile_file, files):
             done += size
-            if told < (reached := PROGRESS_STEPS * done // total) < PROGRESS_STEPS:
-                told = reached
-                say(f"the node is {100 * done // total} % compiled")
+            if reported < (reached := PROGRESS_STEPS * done // total) < PROGRESS_STEPS:
+                reported = reached
+                report(f"the node is {100 * done // total} % compiled")
 
 
 def _run(command: Sequence[str], folder: Path) -> str:
     """Run a command and return its standard output.
 
-    If the command fails, raise NotCompiled with the first error line that it printed.
+    If the command fails, raise CompilationFailed with the first error line that it
+    printed.
     """
-    ended = subprocess.run(
+    completed = subprocess.run(
         command, cwd=folder, capture_output=True, text=True, errors="replace"
     )
-    if ended.returncode:
-        lines = (ended.stdout + ended.stderr).splitlines()
+    if completed.returncode:
+        lines = (completed.stdout + completed.stderr).splitlines()
         errors = [line for line in lines if "error:" in line] or lines[-1:]
-        silent = f"{command[0]} ended with code {ended.returncode}"
-        raise NotCompiled(errors[0] if errors else silent)
-    return ended.stdout
+        silent = f"{command[0]} ended with code {completed.returncode}"
+        raise CompilationFailed(errors[0] if errors else silent)
+    return completed.stdout

@@ -23,12 +23,12 @@ import chandlery
 
 PACKAGE = Path(chandlery.__file__).parent
 FOLDER = Path(sys.prefix) / "compiled"
-SWITCH = "CHANDLERY_INTERPRETED"
+INTERPRETED_ENV_VAR = "CHANDLERY_INTERPRETED"
 """The environment variable that, if set and not empty, disables compiled modules."""
-GROUP = "chandlery_node"
-LIBRARY = f"{GROUP}__mypyc"
+MYPYC_GROUP = "chandlery_node"
+LIBRARY = f"{MYPYC_GROUP}__mypyc"
 """The shared library with all compiled code. The per-module files are only shims."""
-CHECKSUM = "crc32"
+CHECKSUM_FILE = "crc32"
 MODULES_BY_PACKAGE = {
     "common": "timing",
     "common.ethereum": "rlp",
@@ -58,18 +58,22 @@ MODULES = tuple(
 
 def sources(package: Path = PACKAGE) -> dict[str, bytes]:
     """Return the sources that can affect the build, keyed by their relative path."""
-    found = {}
-    for room in ("common", "node"):
-        for folder, below, names in os.walk(package / room):
-            below[:] = [b for b in below if Path(folder, b, "__init__.py").exists()]
+    source_files = {}
+    for subpackage in ("common", "node"):
+        for folder, subfolders, names in os.walk(package / subpackage):
+            subfolders[:] = [
+                b for b in subfolders if Path(folder, b, "__init__.py").exists()
+            ]
             for name in names:
                 if name.endswith(".py") and name[:-3].isidentifier():
                     file = Path(folder, name)
-                    found[file.relative_to(package).as_posix()] = file.read_bytes()
-    return found
+                    source_files[file.relative_to(package).as_posix()] = (
+                        file.read_bytes()
+                    )
+    return source_files
 
 
-def place_of(files: dict[str, bytes]) -> Path:
+def build_directory(files: dict[str, bytes]) -> Path:
     """Return the build directory for these sources and this interpreter."""
     digest = hashlib.sha256(sys.version.encode())
     for name, content in sorted(files.items()):
@@ -77,26 +81,26 @@ def place_of(files: dict[str, bytes]) -> Path:
     return FOLDER / digest.hexdigest()[:32]
 
 
-def file_of(module: str, place: Path) -> Path:
+def extension_path(module: str, place: Path) -> Path:
     """Return the path of the extension file for `module`, which may be LIBRARY."""
     return place / f"{module}{EXTENSION_SUFFIXES[0]}"
 
 
-def checksum_of(place: Path) -> bytes:
+def build_checksum(place: Path) -> bytes:
     """Return the CRC-32 of all extension files in a build. Raises OSError."""
     crc = 0
     for name in (LIBRARY, *MODULES):
-        crc = zlib.crc32(file_of(name, place).read_bytes(), crc)
+        crc = zlib.crc32(extension_path(name, place).read_bytes(), crc)
     return b"%08x\n" % crc
 
 
-def is_whole(place: Path) -> bool:
+def is_intact(place: Path) -> bool:
     """Return whether a build matches its checksum.
 
     Loading a truncated extension file would crash the process.
     """
     try:
-        return (place / CHECKSUM).read_bytes() == checksum_of(place)
+        return (place / CHECKSUM_FILE).read_bytes() == build_checksum(place)
     except OSError:
         return False
 
@@ -105,7 +109,7 @@ class CompiledModules:
     """An import finder for the compiled modules of one build."""
 
     def __init__(self, place: Path) -> None:
-        self.files = {name: file_of(name, place) for name in (LIBRARY, *MODULES)}
+        self.files = {name: extension_path(name, place) for name in (LIBRARY, *MODULES)}
 
     def find_spec(
         self,
@@ -124,11 +128,13 @@ def use_compiled() -> bool:
     If any module in MODULES has already been imported from source, the build is not
     loaded. That avoids mixing compiled and interpreted versions of these modules.
     """
-    if os.environ.get(SWITCH) or any(name in sys.modules for name in MODULES):
+    if os.environ.get(INTERPRETED_ENV_VAR) or any(
+        name in sys.modules for name in MODULES
+    ):
         return is_compiled()
     try:
         if FOLDER.is_dir():
-            load(place_of(sources()))
+            load(build_directory(sources()))
     # The build is missing, unreadable or for another machine.
     except (OSError, ImportError):
         return False
@@ -141,7 +147,7 @@ def load(place: Path) -> None:
     If the build is unusable, raise ImportError and leave the import system unchanged.
     """
     finder = CompiledModules(place)
-    if not is_whole(place):
+    if not is_intact(place):
         raise ImportError(f"{place} is missing or damaged")
     # Fail early if mypy_extensions, which the compiled modules import, is not
     # installed.

@@ -20,42 +20,42 @@ import ast
 import re
 
 IMPORTS = "import typing; from mypy_extensions import mypyc_attr"
-PYTHONS = "@mypyc_attr(native_class=False)"
-OPEN = "@mypyc_attr(allow_interpreted_subclasses=True)"
-SUBCLASSED = "BlockAndReceipts", "HeaderRules"
+NON_NATIVE_DECORATOR = "@mypyc_attr(native_class=False)"
+SUBCLASSABLE_DECORATOR = "@mypyc_attr(allow_interpreted_subclasses=True)"
+SUBCLASSED_CLASSES = "BlockAndReceipts", "HeaderRules"
 """The compiled classes that interpreted modules subclass."""
 WITH_OWN_INIT = {
     "dataclass(frozen=True, slots=True)": "dataclass(init=False, unsafe_hash=True)",
     "dataclass(slots=True)": "dataclass(init=False)",
 }
-CONSTANT = re.compile(r"^(_?[A-Z][A-Z_0-9]+) = (?![\d._]+$)")
-NOT_PLAIN = "field(", "__post_init__", "InitVar", "KW_ONLY"
-WITHOUT_EFFECT = "len", "max", "min"
+CONSTANT_PATTERN = re.compile(r"^(_?[A-Z][A-Z_0-9]+) = (?![\d._]+$)")
+COMPLEX_DATACLASS_MARKERS = "field(", "__post_init__", "InitVar", "KW_ONLY"
+PURE_BUILTINS = "len", "max", "min"
 
 
-def prepared(source: str, path: str) -> str:
+def rewrite_for_mypyc(source: str, path: str) -> str:
     """Return the rewritten source text that mypyc should compile.
 
     Raises ValueError for unsupported code. The rewrite puts extra code on the blank
     lines around classes and after the module docstring, so it also raises ValueError if
     one of those blank lines is missing.
     """
-    tree, copy = ast.parse(source), _Copy(source)
-    copy.fill(_after(tree.body[0]), IMPORTS)
+    tree, copy = ast.parse(source), _SplitModule(source)
+    copy.set_line(_line_after(tree.body[0]), IMPORTS)
     for item in tree.body:
         if isinstance(item, ast.AsyncFunctionDef):
             copy.leave_interpreted(item, "")
         elif isinstance(item, ast.ClassDef):
             copy.prepare_class(item)
         elif isinstance(item, ast.Assign):
-            copy.fix_constant(item)
+            copy.mark_final(item)
     _validate(ast.parse("\n".join(copy.lines[1:])))
     interpreted = "\n".join(copy.interpreted[1:])
     running = f"exec(compile({interpreted!r}, {path!r}, 'exec'), globals())"
     return "\n".join([*copy.lines[1:], running, ""])
 
 
-class _Copy:
+class _SplitModule:
     """A module split into compiled and interpreted lines, indexed by line number."""
 
     def __init__(self, source: str) -> None:
@@ -63,41 +63,45 @@ class _Copy:
         self.interpreted = [""] * len(self.lines)
         self.interpreted[1] = "from __future__ import annotations"
 
-    def fill(self, number: int, text: str) -> None:
+    def set_line(self, number: int, text: str) -> None:
         if number >= len(self.lines) or self.lines[number].strip():
             raise ValueError(f"line {number} is not empty")
         self.lines[number] = text
 
-    def fix_constant(self, item: ast.Assign) -> None:
+    def mark_final(self, item: ast.Assign) -> None:
         line = self.lines[item.lineno]
-        self.lines[item.lineno] = CONSTANT.sub(r"\1: typing.Final = ", line)
+        self.lines[item.lineno] = CONSTANT_PATTERN.sub(r"\1: typing.Final = ", line)
 
     def prepare_class(self, item: ast.ClassDef) -> None:
         decorator = " ".join(map(ast.unparse, item.decorator_list))
         bases = {ast.unparse(base).partition("[")[0] for base in item.bases}
         if decorator and not decorator.startswith("dataclass"):
             raise ValueError(f"the class {item.name} has another decorator")
-        if item.name in SUBCLASSED:
-            self.fill(item.lineno - 1 - len(item.decorator_list), OPEN)
+        if item.name in SUBCLASSED_CLASSES:
+            self.set_line(
+                item.lineno - 1 - len(item.decorator_list), SUBCLASSABLE_DECORATOR
+            )
             # Declare the fields in `__slots__`. Otherwise a dataclass subclass would
             # create its own slots, which would hide the compiled fields.
-            slots = tuple(_annotated(item, is_shared=False))
+            slots = tuple(_annotated_fields(item, is_shared=False))
             self.lines.append(f"setattr({item.name}, '__slots__', {slots})")
         elif bases - {"Generic"}:
             if not decorator:
-                self.fill(item.lineno - 1, PYTHONS)
-        elif decorator in WITH_OWN_INIT and _is_plain(item):
-            self._spell_init(item, WITH_OWN_INIT[decorator])
+                self.set_line(item.lineno - 1, NON_NATIVE_DECORATOR)
+        elif decorator in WITH_OWN_INIT and _is_simple_dataclass(item):
+            self._generate_init(item, WITH_OWN_INIT[decorator])
         for part in item.body:
             if isinstance(part, ast.AsyncFunctionDef):
                 self.interpreted[item.lineno] = "if True:"
                 self.leave_interpreted(part, item.name)
 
-    def _spell_init(self, item: ast.ClassDef, decorator: str) -> None:
-        fields, name = _annotated(item, is_shared=False), item.name
+    def _generate_init(self, item: ast.ClassDef, decorator: str) -> None:
+        fields, name = _annotated_fields(item, is_shared=False), item.name
         parameters = ", ".join(["self", *fields.values()])
         body = "; ".join(f"self.{field} = {field}" for field in fields) or "pass"
-        self.fill(_after(item), f"    def __init__({parameters}) -> None: {body}")
+        self.set_line(
+            _line_after(item), f"    def __init__({parameters}) -> None: {body}"
+        )
         self.lines[item.lineno - 1] = "" if item.bases else f"@{decorator}"
         # For a Generic class, apply `dataclass` at run time, because mypyc's own
         # dataclass support fails on such classes.
@@ -106,27 +110,34 @@ class _Copy:
             self.lines.append(f"setattr({name}, '__annotations__', {names})")
             self.lines.append(f"{decorator}({name})")
         # mypyc wrongly treats ClassVars as dataclass fields, so remove them.
-        for shared in _annotated(item, is_shared=True):
+        for shared in _annotated_fields(item, is_shared=True):
             self.lines.append(f"del vars({name})['__dataclass_fields__'][{shared!r}]")
 
     def leave_interpreted(self, item: ast.AsyncFunctionDef, owner: str) -> None:
-        name, taken = f"_{owner}_{item.name}", item.args
-        if item.decorator_list or taken.vararg or taken.kwarg or not item.returns:
+        name, parameters = f"_{owner}_{item.name}", item.args
+        if (
+            item.decorator_list
+            or parameters.vararg
+            or parameters.kwarg
+            or not item.returns
+        ):
             raise ValueError(
                 f"the coroutine {item.name} needs a return type, and may have no "
                 "decorator, *args or **kwargs"
             )
-        first, end = item.lineno, _after(item)
+        first, end = item.lineno, _line_after(item)
         self.interpreted[first:end] = self.lines[first:end]
         header = self.lines[first].replace(f"def {item.name}(", f"def {name}(")
         self.interpreted[first] = header
-        given = [each.arg for each in (*taken.posonlyargs, *taken.args)]
-        given += [f"{each.arg}={each.arg}" for each in taken.kwonlyargs]
+        parameter_names = [
+            each.arg for each in (*parameters.posonlyargs, *parameters.args)
+        ]
+        parameter_names += [f"{each.arg}={each.arg}" for each in parameters.kwonlyargs]
         kind = f"typing.Coroutine[typing.Any, typing.Any, {ast.unparse(item.returns)}]"
         self.lines[first:end] = [""] * (end - first)
         self.lines[first] = (
-            f"{' ' * item.col_offset}def {item.name}({ast.unparse(taken)}) -> {kind}: "
-            f"return globals()[{name!r}]({', '.join(given)})"
+            f"{' ' * item.col_offset}def {item.name}({ast.unparse(parameters)}) -> "
+            f"{kind}: return globals()[{name!r}]({', '.join(parameter_names)})"
         )
 
 
@@ -136,20 +147,20 @@ def _validate(compiled: ast.Module) -> None:
             raise ValueError(f"line {item.lineno} awaits in an inner function")
         if isinstance(item, ast.Slice):
             calls = [part for part in ast.walk(item) if isinstance(part, ast.Call)]
-            if any(ast.unparse(call.func) not in WITHOUT_EFFECT for call in calls):
+            if any(ast.unparse(call.func) not in PURE_BUILTINS for call in calls):
                 raise ValueError(f"line {item.lineno} has a call in a slice")
 
 
-def _after(item: ast.stmt) -> int:
+def _line_after(item: ast.stmt) -> int:
     return (item.end_lineno or item.lineno) + 1
 
 
-def _is_plain(item: ast.ClassDef) -> bool:
+def _is_simple_dataclass(item: ast.ClassDef) -> bool:
     text = ast.unparse(item)
-    return not any(word in text for word in NOT_PLAIN)
+    return not any(word in text for word in COMPLEX_DATACLASS_MARKERS)
 
 
-def _annotated(item: ast.ClassDef, is_shared: bool) -> dict[str, str]:
+def _annotated_fields(item: ast.ClassDef, is_shared: bool) -> dict[str, str]:
     """Return a class's field declarations by name, or its ClassVars if `is_shared`."""
     return {
         ast.unparse(part.target): ast.unparse(part)

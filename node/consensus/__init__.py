@@ -18,7 +18,7 @@ model). This implementation differs from it as follows:
 4. A round cannot get a quorum if too many validators are already in later rounds. The
    f+1 rule does not always help, because a single validator may be far ahead. Such a
    round times out early if it has no PROPOSAL. On the timeout, the node jumps a bounded
-   number of rounds toward the validators that are ahead (`Rounds._next_round`).
+   number of rounds toward the validators that are ahead (`RoundManager._next_round`).
    A Byzantine validator could abuse these jumps: it lures one validator ahead, and then
    joins the other validators' rounds without voting. So nobody jumps from round 0, and
    a node broadcasts the messages that made it jump. Also, after two failed proposer

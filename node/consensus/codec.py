@@ -11,9 +11,10 @@ The pairs are the signed ROUND_CHANGEs and PREPAREs of a justification. The payl
 defined in `node.consensus.messages`. `decode_message` recovers the author of every
 signature and rejects non-canonical encodings.
 
-Records that a node writes to its own disk (`*_safety_record`, `*_certificate`,
-`*_evidence`) store the author with each signature, so reading them needs no signature
-recovery. A third party checks evidence with `verify_evidence`.
+Records that a node writes to its own disk (`*_safety_record`,
+`*_decode_prepared_certificate`, `*_evidence`) store the author with each signature, so
+reading them needs no signature recovery. A third party checks evidence with
+`verify_evidence`.
 """
 
 import struct
@@ -58,12 +59,12 @@ MAX_NUMBER_BYTES = 8
 """Maximum size of an encoded height or round number."""
 MAX_PROPOSAL_TRANSACTIONS = 32_768
 """Maximum number of transaction hashes in a PROPOSAL, and so in a proposed block."""
-MAX_JUSTIFICATION = MAX_VALIDATORS
+MAX_JUSTIFICATION_MESSAGES = MAX_VALIDATORS
 """Maximum number of signed ROUND_CHANGEs in one message; also the limit on PREPAREs."""
 MAX_MESSAGE_BYTES = 1_250_000
 MAX_CACHED_VOTES = 16
 """Maximum number of PREPARE and COMMIT payloads that `VoteDecoder` caches."""
-MAX_PARTS = 7
+MAX_MESSAGE_FIELDS = 7
 MAX_PAYLOAD_BYTES = 128
 SIGNATURE_BYTES = 67
 """Length of a 65-byte signature after RLP encoding."""
@@ -105,10 +106,10 @@ def encode_message(message: Message) -> bytes:
     if isinstance(message, ProposalMessage):
         parts.append(message.block.header.encoded)
         parts.append(_encode_hashes(message.block.transaction_hashes))
-        parts.append(_encode_pairs(message.round_changes))
-        parts.append(_encode_pairs(message.prepares))
+        parts.append(_encode_signed_payloads(message.round_changes))
+        parts.append(_encode_signed_payloads(message.prepares))
     elif isinstance(message, RoundChangeMessage):
-        parts.append(_encode_pairs(message.prepares))
+        parts.append(_encode_signed_payloads(message.prepares))
     return rlp.encode_list(parts)
 
 
@@ -120,8 +121,8 @@ def decode_message(data: bytes, domain: SigningDomain, verifier: Verifier) -> Me
     if len(data) > MAX_MESSAGE_BYTES:
         raise MessageInvalid(f"longer than {MAX_MESSAGE_BYTES} bytes")
     try:
-        parts = rlp.split_list(data, MAX_PARTS)
-        message = _Decoder(domain, verifier).message(parts)
+        parts = rlp.split_list(data, MAX_MESSAGE_FIELDS)
+        message = _Decoder(domain, verifier).decode_message(parts)
     except (rlp.RlpError, SignatureError) as error:
         raise MessageInvalid(str(error)) from error
     if encode_message(message) != data:
@@ -140,7 +141,7 @@ class VoteDecoder:
     def __init__(self, domain: SigningDomain, verifier: Verifier) -> None:
         self._domain = domain
         self._verifier = verifier
-        self._known: dict[bytes, tuple[Prepare | Commit, Hash32]] = {}
+        self._vote_cache: dict[bytes, tuple[Prepare | Commit, Hash32]] = {}
         """A cache of decoded votes. The key is an encoded vote without its signature.
         The value is the vote's payload and the hash that validators sign.
         """
@@ -151,38 +152,38 @@ class VoteDecoder:
         Raises MessageInvalid.
         """
         verifier = verifier or self._verifier
-        known = self._known.get(data[:-65])
-        if known is None:
+        cached = self._vote_cache.get(data[:-65])
+        if cached is None:
             message = decode_message(data, self._domain, verifier)
             payload = message.signed.payload
             if isinstance(payload, Proposal):
-                self.expect(payload)
+                self.precache_votes(payload)
             elif isinstance(payload, Prepare | Commit):
-                self._keep(payload)
+                self._cache_vote(payload)
             return message
-        payload, signed_digest = known
+        payload, signed_digest = cached
         seal = Signature(data[-65:])
         try:
-            author = verifier.recover(signed_digest, seal)
+            author = verifier.recover_senders(signed_digest, seal)
         except SignatureError as error:
             raise MessageInvalid(str(error)) from error
         if isinstance(payload, Prepare):
             return PrepareMessage(Signed(payload, author, seal))
         return CommitMessage(Signed(payload, author, seal))
 
-    def expect(self, proposal: Proposal) -> None:
+    def precache_votes(self, proposal: Proposal) -> None:
         """Cache the PREPARE and COMMIT payloads that will follow `proposal`."""
-        place = proposal.height, proposal.round, proposal.digest
-        self._keep(Prepare(*place))
-        self._keep(Commit(*place))
+        vote_key = proposal.height, proposal.round, proposal.digest
+        self._cache_vote(Prepare(*vote_key))
+        self._cache_vote(Commit(*vote_key))
 
-    def _keep(self, payload: Prepare | Commit) -> None:
+    def _cache_vote(self, payload: Prepare | Commit) -> None:
         encoded = encode_payload(payload)
         vote = rlp.encode_list((rlp.encode_int(payload.code), encoded, NO_SIGNATURE))
         signed_digest = self._domain.digest(payload.code, encoded)
-        self._known[vote[:-65]] = payload, signed_digest
-        if len(self._known) > MAX_CACHED_VOTES:
-            del self._known[next(iter(self._known))]
+        self._vote_cache[vote[:-65]] = payload, signed_digest
+        if len(self._vote_cache) > MAX_CACHED_VOTES:
+            del self._vote_cache[next(iter(self._vote_cache))]
 
 
 def sign_draft(draft: Draft, domain: SigningDomain, signer: Signer) -> Message:
@@ -214,7 +215,7 @@ def encode_certificate(certificate: PreparedCertificate) -> bytes:
 
 def decode_certificate(data: bytes) -> PreparedCertificate:
     """Decode a stored prepared certificate without checking it. Raises RlpError."""
-    return _certificate(rlp.decode(data))
+    return _decode_prepared_certificate(rlp.decode(data))
 
 
 def encode_safety_record(record: SafetyRecord) -> bytes:
@@ -238,11 +239,11 @@ def decode_safety_record(data: bytes) -> SafetyRecord:
     """Decode a record from this node's safety log. Raises RlpError."""
     height, round_, code, digest, prepared = rlp.to_list(rlp.decode(data), 5)
     return SafetyRecord(
-        height=_number(height),
-        round=_number(round_),
-        code=_code(code),
-        digest=None if digest == b"" else _hash(digest),
-        prepared=None if prepared == b"" else _certificate(prepared),
+        height=_decode_number(height),
+        round=_decode_number(round_),
+        code=_decode_message_code(code),
+        digest=None if digest == b"" else _decode_hash(digest),
+        prepared=None if prepared == b"" else _decode_prepared_certificate(prepared),
     )
 
 
@@ -267,10 +268,12 @@ def decode_evidence(data: bytes) -> Evidence:
     Raises RlpError.
     """
     code, author, *pairs = rlp.to_list(rlp.decode(data), 6)
-    who = Address(rlp.to_bytes(author, 20))
-    payload_of = PAYLOADS[_code(code)]
+    author_address = Address(rlp.to_bytes(author, 20))
+    payload_of = PAYLOAD_DECODERS[_decode_message_code(code)]
     first, second = (
-        _attributed(payload_of(payload), who, Signature(rlp.to_bytes(signature, 65)))
+        _signed_by(
+            payload_of(payload), author_address, Signature(rlp.to_bytes(signature, 65))
+        )
         for payload, signature in (pairs[:2], pairs[2:])
     )
     return Evidence(first, second)
@@ -294,7 +297,7 @@ def verify_evidence(
     for signed in (evidence.first, evidence.second):
         signed_digest = domain.digest(first.code, encode_payload(signed.payload))
         try:
-            author = verifier.recover(signed_digest, signed.signature)
+            author = verifier.recover_senders(signed_digest, signed.signature)
         except SignatureError as error:
             raise EvidenceInvalid(str(error)) from error
         if author != evidence.first.author or signed.author != author:
@@ -306,7 +309,7 @@ def _sign(payload: P, domain: SigningDomain, signer: Signer) -> Signed[P]:
     return Signed(payload, signer.address, signer.sign(digest))
 
 
-def _attributed(payload: Payload, author: Address, signature: Signature) -> AnySigned:
+def _signed_by(payload: Payload, author: Address, signature: Signature) -> AnySigned:
     match payload:
         case Proposal():
             return Signed(payload, author, signature)
@@ -318,7 +321,7 @@ def _attributed(payload: Payload, author: Address, signature: Signature) -> AnyS
             return Signed(payload, author, signature)
 
 
-def _encode_pairs(pairs: Iterable[Signed[P]]) -> bytes:
+def _encode_signed_payloads(pairs: Iterable[Signed[P]]) -> bytes:
     return rlp.encode_list(
         rlp.encode_list((encode_payload(s.payload), rlp.encode(s.signature)))
         for s in pairs
@@ -347,34 +350,45 @@ class _Decoder:
         self._domain = domain
         self._verifier = verifier
 
-    def message(self, parts: Sequence[bytes]) -> Message:
+    def decode_message(self, parts: Sequence[bytes]) -> Message:
         if len(parts) < 3:
             raise MessageInvalid("a message needs a code, a payload and a signature")
-        code = _code(rlp.decode(parts[0]))
+        code = _decode_message_code(rlp.decode(parts[0]))
         rest = parts[3:]
-        if len(rest) != ATTACHMENTS[code]:
-            raise MessageInvalid(f"{code.name} has {ATTACHMENTS[code]} attachments")
+        if len(rest) != ATTACHMENT_COUNTS[code]:
+            raise MessageInvalid(
+                f"{code.name} has {ATTACHMENT_COUNTS[code]} attachments"
+            )
         if code is MessageCode.PROPOSAL:
-            return self._proposal(parts)
+            return self._decode_proposal_message(parts)
         if code is MessageCode.PREPARE:
-            return PrepareMessage(self._signed(_prepare, parts[1], parts[2]))
+            return PrepareMessage(
+                self._decode_signed(_decode_prepare, parts[1], parts[2])
+            )
         if code is MessageCode.COMMIT:
-            return CommitMessage(self._signed(_commit, parts[1], parts[2]))
-        signed = self._signed(_round_change, parts[1], parts[2])
-        return RoundChangeMessage(signed, self._pairs(_prepare, rest[0]))
+            return CommitMessage(
+                self._decode_signed(_decode_commit, parts[1], parts[2])
+            )
+        signed = self._decode_signed(_decode_round_change, parts[1], parts[2])
+        return RoundChangeMessage(
+            signed, self._decode_signed_payloads(_decode_prepare, rest[0])
+        )
 
-    def _proposal(self, parts: Sequence[bytes]) -> ProposalMessage:
+    def _decode_proposal_message(self, parts: Sequence[bytes]) -> ProposalMessage:
         hashes = _decode_hashes(parts[4])
         block = BlockReference(Header.decode(parts[3]), hashes)
-        signed = self._signed(_proposal, parts[1], parts[2])
+        signed = self._decode_signed(_decode_proposal, parts[1], parts[2])
         if block.digest != signed.payload.digest:
             raise MessageInvalid("the block does not match the proposed digest")
-        round_changes = self._pairs(_round_change, parts[5])
-        prepares = self._pairs(_prepare, parts[6])
+        round_changes = self._decode_signed_payloads(_decode_round_change, parts[5])
+        prepares = self._decode_signed_payloads(_decode_prepare, parts[6])
         return ProposalMessage(signed, block, round_changes, prepares)
 
-    def _signed(
-        self, payload_of: Callable[[rlp.Decoded], P], payload: bytes, signature: bytes
+    def _decode_signed(
+        self,
+        payload_of: Callable[[rlp.DecodedItem], P],
+        payload: bytes,
+        signature: bytes,
     ) -> Signed[P]:
         # Check the lengths first, because decoding takes time for every RLP item.
         if len(payload) > MAX_PAYLOAD_BYTES or len(signature) > SIGNATURE_BYTES:
@@ -382,86 +396,93 @@ class _Decoder:
         parsed = payload_of(rlp.decode(payload))
         seal = Signature(rlp.to_bytes(rlp.decode(signature), 65))
         signed_digest = self._domain.digest(parsed.code, payload)
-        return Signed(parsed, self._verifier.recover(signed_digest, seal), seal)
+        return Signed(parsed, self._verifier.(signed_digest, seal), seal)
 
-    def _pairs(
-        self, payload_of: Callable[[rlp.Decoded], P], data: bytes
+    def _decode_signed_payloads(
+        self, payload_of: Callable[[rlp.DecodedItem], P], data: bytes
     ) -> tuple[Signed[P], ...]:
-        encoded = rlp.split_list(data, MAX_JUSTIFICATION + 1)
-        if len(encoded) > MAX_JUSTIFICATION:
+        encoded = rlp.split_list(data, MAX_JUSTIFICATION_MESSAGES + 1)
+        if len(encoded) > MAX_JUSTIFICATION_MESSAGES:
             raise MessageInvalid(
-                f"a justification of more than {MAX_JUSTIFICATION} messages"
+                f"a justification of more than {MAX_JUSTIFICATION_MESSAGES} messages"
             )
         pairs = [rlp.split_list(pair, 3) for pair in encoded]
         if any(len(pair) != 2 for pair in pairs):
             raise MessageInvalid(
                 "a justification must consist of (payload, signature) pairs"
             )
-        return tuple(self._signed(payload_of, *pair) for pair in pairs)
+        return tuple(self._decode_signed(payload_of, *pair) for pair in pairs)
 
 
-def _number(raw: rlp.Decoded) -> int:
+def _decode_number(raw: rlp.DecodedItem) -> int:
     return rlp.to_int(raw, MAX_NUMBER_BYTES)
 
 
-def _hash(raw: rlp.Decoded) -> Hash32:
+def _decode_hash(raw: rlp.DecodedItem) -> Hash32:
     return Hash32(rlp.to_bytes(raw, 32))
 
 
-def _code(raw: rlp.Decoded) -> MessageCode:
+def _decode_message_code(raw: rlp.DecodedItem) -> MessageCode:
     number = rlp.to_int(raw, 1)
-    if number not in ATTACHMENTS:
+    if number not in ATTACHMENT_COUNTS:
         raise rlp.RlpError(f"unknown message code {number}")
     return MessageCode(number)
 
 
-def _three(raw: rlp.Decoded) -> tuple[int, int, Hash32]:
+def _decode_vote_fields(raw: rlp.DecodedItem) -> tuple[int, int, Hash32]:
     height, round_, digest = rlp.to_list(raw, 3)
-    return _number(height), _number(round_), _hash(digest)
+    return _decode_number(height), _decode_number(round_), _decode_hash(digest)
 
 
-def _proposal(raw: rlp.Decoded) -> Proposal:
-    return Proposal(*_three(raw))
+def _decode_proposal(raw: rlp.DecodedItem) -> Proposal:
+    return Proposal(*_decode_vote_fields(raw))
 
 
-def _prepare(raw: rlp.Decoded) -> Prepare:
-    return Prepare(*_three(raw))
+def _decode_prepare(raw: rlp.DecodedItem) -> Prepare:
+    return Prepare(*_decode_vote_fields(raw))
 
 
-def _commit(raw: rlp.Decoded) -> Commit:
-    return Commit(*_three(raw))
+def _decode_commit(raw: rlp.DecodedItem) -> Commit:
+    return Commit(*_decode_vote_fields(raw))
 
 
-def _round_change(raw: rlp.Decoded) -> RoundChange:
+def _decode_round_change(raw: rlp.DecodedItem) -> RoundChange:
     height, round_, prepared = rlp.to_list(raw, 3)
     if prepared == []:
-        return RoundChange(_number(height), _number(round_))
+        return RoundChange(_decode_number(height), _decode_number(round_))
     prepared_round, digest = rlp.to_list(prepared, 2)
     return RoundChange(
-        _number(height), _number(round_), _number(prepared_round), _hash(digest)
+        _decode_number(height),
+        _decode_number(round_),
+        _decode_number(prepared_round),
+        _decode_hash(digest),
     )
 
 
-def _certificate(raw: rlp.Decoded) -> PreparedCertificate:
+def _decode_prepared_certificate(raw: rlp.DecodedItem) -> PreparedCertificate:
     height, round_, digest, prepares = rlp.to_list(raw, 4)
-    payload = Prepare(_number(height), _number(round_), _hash(digest))
+    payload = Prepare(
+        _decode_number(height), _decode_number(round_), _decode_hash(digest)
+    )
     signed = []
     for pair in rlp.to_list(prepares):
         author, signature = rlp.to_list(pair, 2)
-        who = Address(rlp.to_bytes(author, 20))
-        signed.append(Signed(payload, who, Signature(rlp.to_bytes(signature, 65))))
+        author_address = Address(rlp.to_bytes(author, 20))
+        signed.append(
+            Signed(payload, author_address, Signature(rlp.to_bytes(signature, 65)))
+        )
     return PreparedCertificate(
         payload.height, payload.round, payload.digest, tuple(signed)
     )
 
 
-PAYLOADS: dict[MessageCode, Callable[[rlp.Decoded], Payload]] = {
-    MessageCode.PROPOSAL: _proposal,
-    MessageCode.PREPARE: _prepare,
-    MessageCode.COMMIT: _commit,
-    MessageCode.ROUND_CHANGE: _round_change,
+PAYLOAD_DECODERS: dict[MessageCode, Callable[[rlp.DecodedItem], Payload]] = {
+    MessageCode.PROPOSAL: _decode_proposal,
+    MessageCode.PREPARE: _decode_prepare,
+    MessageCode.COMMIT: _decode_commit,
+    MessageCode.ROUND_CHANGE: _decode_round_change,
 }
-ATTACHMENTS = {
+ATTACHMENT_COUNTS = {
     MessageCode.PROPOSAL: 4,
     MessageCode.PREPARE: 0,
     MessageCode.COMMIT: 0,

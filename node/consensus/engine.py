@@ -28,10 +28,10 @@ from chandlery.node.consensus.events import (
     TimerKind,
     TransactionsPending,
 )
-from chandlery.node.consensus.height import Height
+from chandlery.node.consensus.height import HeightConsensus
 from chandlery.node.consensus.messages import AnySigned, Commit, Message, Prepare
 from chandlery.node.consensus.round_state import (
-    FutureWindow,
+    FutureMessageBuffer,
     HeightState,
     MessageLog,
     Outbox,
@@ -91,18 +91,18 @@ class Engine:
         """
         self._config = config
         self._guard = SigningGuard(safety)
-        self._out = Outbox(self._guard)
-        self._future = FutureWindow()
-        self._turns = ProposerTimeouts()
-        self._finals: deque[Hash32] = deque(maxlen=MAX_VALIDATORS)
+        self._outbox = Outbox(self._guard)
+        self._future_messages = FutureMessageBuffer()
+        self._proposer_timeouts = ProposerTimeouts()
+        self._recent_final_hashes: deque[Hash32] = deque(maxlen=MAX_VALIDATORS)
         """Hashes of the latest final blocks, newest first. Enough are kept to cover one
         block from every validator.
         """
-        self._height: Height | None = None
+        self._height: HeightConsensus | None = None
 
     def step(self, event: Event) -> list[Effect]:
         """Process one event and return the effects to perform, in order."""
-        self._out.now_ms = event.at_ms
+        self._outbox.now_ms = event.at_ms
         match event:
             case MessageReceived():
                 self._on_message(event.peer, event.message)
@@ -111,20 +111,20 @@ class Engine:
             case RoutesChanged():
                 self._on_routes(dict(event.routes))
             case SigningForbidden():
-                self._guard.forbid(event.height)
+                self._guard.forbid_signing(event.height)
                 self._stop_signing()
             case _:
                 if self._height is not None:
-                    self._on_event_of_height(event, self._height)
-        return self._out.take()
+                    self._on_height_event(event, self._height)
+        return self._outbox.drain()
 
-    def _on_event_of_height(self, event: Event, height: Height) -> None:
+    def _on_height_event(self, event: Event, height: HeightConsensus) -> None:
         match event:
             case TransactionsPending():
                 height.rounds.on_transactions_pending()
             case PeerConnected():
-                for message in height.state.own.values():
-                    self._out.emit(SendTo(event.peer, message))
+                for message in height.state.own_messages.values():
+                    self._outbox.emit(SendTo(event.peer, message))
             case TimerFired() | BlockBuilt() | BlockValidated() | BlockObtained() if (
                 event.height != height.state.height
             ):
@@ -144,34 +144,36 @@ class Engine:
         if self._height is not None and number <= self._height.state.height:
             return
         self._config = event.config or self._config
-        self._out.cancel_all()
-        self._out.relay.begin_height()
+        self._outbox.cancel_all()
+        self._outbox.relay.begin_height()
         validators = event.validators
         proposer = validators.proposer(event.parent.coinbase, 0)
-        refusal = self._refusal(number, event)
+        refusal = self._signing_refusal_reason(number, event)
         missed = missed_turns(event.recent_coinbases, validators, proposer)
-        patience = self._patience(event)
-        self._finals.appendleft(event.parent.digest)
-        self._note_turn(event.parent)
-        self._turns.keep(validators)
-        wait_ms = self._turns.wait_ms(self._config, proposer, missed, patience)
+        backoff_exponent = self._backoff_exponent(event)
+        self._recent_final_hashes.appendleft(event.parent.digest)
+        self._record_proposer_turn(event.parent)
+        self._proposer_timeouts.retain_validators(validators)
+        wait_ms = self._proposer_timeouts.proposal_wait_ms(
+            self._config, proposer, missed, backoff_exponent
+        )
         state = HeightState(
             parent=event.parent,
             validators=validators,
             started_ms=event.at_ms,
             active=not refusal,
             refusal=refusal,
-            missed=missed,
-            patience=patience,
+            missed_turns=missed,
+            backoff_exponent=backoff_exponent,
             log=MessageLog(validators),
             proposal_wait_ms=wait_ms,
         )
-        self._height = Height(self._config, state, self._out)
+        self._height = HeightConsensus(self._config, state, self._outbox)
         self._height.rounds.begin(event.pending)
-        for peer, message in self._future.take(number):
+        for peer, message in self._future_messages.pop_height(number):
             self._height.on_message(peer, message)
 
-    def _patience(self, event: NewHeight) -> int:
+    def _backoff_exponent(self, event: NewHeight) -> int:
         """Return how many times to double the round timeouts at the new height.
 
         Timeouts grow after a slow block, because otherwise every round would time out
@@ -184,10 +186,10 @@ class Engine:
             return 0
         if last.accepted.block.digest != event.parent.digest:
             return 0
-        needed = self._config.patience_after(event.at_ms - last.accepted_ms)
-        return min(needed, last.patience + 1)
+        needed = self._config.backoff_exponent_after(event.at_ms - last.accepted_ms)
+        return min(needed, last.backoff_exponent + 1)
 
-    def _note_turn(self, parent: Header) -> None:
+    def _record_proposer_turn(self, parent: Header) -> None:
         """Record whether the new final block `parent` came from the validator that was
         first in line to propose it. If not, that validator missed its turn.
         """
@@ -196,11 +198,11 @@ class Engine:
             return
         proposer, accepted = last.proposer(0), last.accepted
         if parent.coinbase != proposer:
-            self._turns.on_passed(proposer, last.height)
+            self._proposer_timeouts.on_turn_missed(proposer, last.height)
         elif accepted is not None and accepted.signed.payload.round == 0:
-            begun_ms = last.begun_ms
-            took_ms = None if begun_ms is None else last.accepted_ms - begun_ms
-            self._turns.on_taken(proposer, took_ms)
+            started_ms = last.round_zero_start_ms
+            took_ms = None if started_ms is None else last.accepted_ms - started_ms
+            self._proposer_timeouts.on_turn_completed(proposer, took_ms)
 
     def _on_routes(self, routes: dict[Address, tuple[Address, ...]]) -> None:
         """Update the table of which validator's messages are relayed to which peers.
@@ -208,35 +210,37 @@ class Engine:
         If a peer has just lost its connection to a validator, send the peer that
         validator's latest messages.
         """
-        known, self._out.relay.routes = self._out.relay.routes, routes
-        news = {
-            author: [peer for peer in peers if peer not in known.get(author, ())]
+        old_routes, self._outbox.relay.routes = self._outbox.relay.routes, routes
+        new_routes = {
+            author: [peer for peer in peers if peer not in old_routes.get(author, ())]
             for author, peers in routes.items()
         }
         if self._height is not None:
-            self._height.rounds.pass_on_again(news)
+            self._height.rounds.relay_latest_messages(new_routes)
 
-    def _refusal(self, number: int, event: NewHeight) -> str:
+    def _signing_refusal_reason(self, number: int, event: NewHeight) -> str:
         """Return why this node may not sign at height `number`, or "" if it may."""
         if self._config.own is None:
             return "an observer has no validator key"
         if self._config.own not in event.validators:
             return "not one of the validators of this height"
-        return self._guard.refusal(number)
+        return self._guard.refusal_reason(number)
 
     def _on_message(self, peer: Address | None, message: Message) -> None:
         signed = message.signed
         if peer is not None and signed.author == self._config.own:
-            self._on_own_from_peer(signed)
+            self._on_own_message_from_peer(signed)
         current = self._height.state.height if self._height is not None else 0
-        if self._height and self._takes_part(signed, self._height.state):
-            self._turns.on_signed(signed.author, min(signed.payload.height, current))
+        if self._height and self._shows_participation(signed, self._height.state):
+            self._proposer_timeouts.on_signed(
+                signed.author, min(signed.payload.height, current)
+            )
         if self._height is not None and signed.payload.height == current:
             self._height.on_message(peer, message)
         elif peer is not None and signed.payload.height > current:
-            self._future.add(peer, message)
+            self._future_messages.add(peer, message)
 
-    def _takes_part(self, signed: AnySigned, state: HeightState) -> bool:
+    def _shows_participation(self, signed: AnySigned, state: HeightState) -> bool:
         """Return whether the message `signed` shows that its author is an active
         validator.
 
@@ -246,19 +250,21 @@ class Engine:
         return signed.author in state.validators.members and (
             not isinstance(payload, Prepare | Commit)
             or payload.digest in state.blocks
-            or payload.digest in self._finals
+            or payload.digest in self._recent_final_hashes
         )
 
-    def _on_own_from_peer(self, signed: AnySigned) -> None:
+    def _on_own_message_from_peer(self, signed: AnySigned) -> None:
         """Check a message that came from a peer but has this node's own signature.
 
         Stop signing if the message is missing from the local log of signed messages. In
         that case, either another node uses the same key or the log is outdated.
         """
         forbidden = signed.payload.height + 1
-        if self._guard.lacks(signed.payload) and self._guard.forbid(forbidden):
+        if self._guard.is_missing_from_log(
+            signed.payload
+        ) and self._guard.forbid_signing(forbidden):
             reason = "a peer delivered a signature of this validator that its log lacks"
-            self._out.emit(ForbidSigning(forbidden, reason))
+            self._outbox.emit(ForbidSigning(forbidden, reason))
             self._stop_signing()
 
     def _stop_signing(self) -> None:
@@ -268,19 +274,19 @@ class Engine:
         if self._height is None or not self._height.state.active:
             return
         state = self._height.state
-        state.refusal = self._guard.refusal(state.height)
+        state.refusal = self._guard.refusal_reason(state.height)
         if state.refusal:
             state.active = False
-            self._out.cancel_all()
+            self._outbox.cancel_all()
 
     def status(self) -> EngineStatus | None:
         """Return a snapshot of the engine, or None before the first NewHeight."""
         if self._height is None:
             return None
-        state, deadlines = self._height.state, self._out.deadlines
+        state, deadlines = self._height.state, self._outbox.deadlines
         order, log = state.validators.addresses, state.log
-        _, prepares, commits, round_changes = log.authors_in(state.round)
-        since_ms = self._out.now_ms - self._config.alive_ms
+        _, prepares, commits, round_changes = log.senders_in_round(state.round)
+        since_ms = self._outbox.now_ms - self._config.liveness_window_ms
         starts_ms = deadlines.get(TimerKind.START)
         return EngineStatus(
             height=state.height,
@@ -293,8 +299,12 @@ class Engine:
             prepared_by=prepares,
             committed_by=commits,
             round_changes_by=round_changes,
-            reached=tuple((w, log.reached[w]) for w in order if w in log.reached),
-            present=tuple(w for w in order if log.is_heard_since(since_ms, w)),
+            reached=tuple(
+                (w, log.round_by_validator[w])
+                for w in order
+                if w in log.round_by_validator
+            ),
+            present=tuple(w for w in order if log.has_message_since(since_ms, w)),
             prepared_round=state.prepared.round if state.prepared else None,
             next_timer_ms=deadlines.get(TimerKind.ROUND, starts_ms),
             may_sign=state.active,

@@ -1,8 +1,8 @@
 """Consensus at one height: handles PROPOSAL, PREPARE, COMMIT and ROUND_CHANGE.
 
-Each message is first stored or rejected (`_take`). The node then catches up with
-validators in later rounds (`Rounds.follow`) and takes every step that the stored
-messages allow (`_advance`).
+Each message is first stored or rejected (`_store_message`). The node then catches up
+with validators in later rounds (`RoundManager.skip_to_later_round`) and takes every
+step that the stored messages allow (`_advance`).
 
 Round 0 begins when a transaction arrives or the empty block period ends. A later round
 begins on a timeout, when f+1 validators have reached it, or with a justified PROPOSAL.
@@ -86,15 +86,15 @@ def is_quorum(signed: Sequence[AnySigned], validators: ValidatorSet) -> bool:
     return all(author in validators for author in authors)
 
 
-def is_prepared(
+def is_prepare_quorum(
     prepares: Sequence[Signed[Prepare]], expected: Prepare, validators: ValidatorSet
 ) -> bool:
     """Return whether `prepares` is a quorum of PREPAREs that all equal `expected`."""
-    same = all(signed.payload == expected for signed in prepares)
-    return same and is_quorum(prepares, validators)
+    all_match = all(signed.payload == expected for signed in prepares)
+    return all_match and is_quorum(prepares, validators)
 
 
-def prepare_of(claim: RoundChange) -> Prepare | None:
+def claimed_prepare(claim: RoundChange) -> Prepare | None:
     """Return the PREPARE payload for the block that the ROUND_CHANGE `claim` reports as
     prepared, or None if it reports no prepared block.
     """
@@ -112,15 +112,15 @@ def is_justified_round_change(
     claim = message.signed.payload
     if claim.round == 0:
         return False
-    expected = prepare_of(claim)
+    expected = claimed_prepare(claim)
     if expected is None:
         return claim.prepared_digest is None and not message.prepares
     if expected.round >= claim.round:
         return False
-    return is_prepared(message.prepares, expected, validators)
+    return is_prepare_quorum(message.prepares, expected, validators)
 
 
-def highest_prepared(
+def highest_prepared_round_change(
     round_changes: Sequence[Signed[RoundChange]],
 ) -> Signed[RoundChange] | None:
     """Return the ROUND_CHANGE with the highest prepared round, if any has one."""
@@ -139,7 +139,7 @@ def _prepared_round(change: RoundChangeMessage) -> int:
     return -1 if prepared_round is None else prepared_round
 
 
-def is_bound_to(message: ProposalMessage, parent: Header) -> bool:
+def is_block_consistent(message: ProposalMessage, parent: Header) -> bool:
     """Return whether the proposed block's hash equals the hash that the proposer
     signed, and the block is a child of `parent`.
     """
@@ -163,7 +163,7 @@ def is_justified_proposal(
         return fresh and not message.round_changes
     if not _is_quorum_for_round(message, validators):
         return False
-    highest = highest_prepared(message.round_changes)
+    highest = highest_prepared_round_change(message.round_changes)
     if highest is None:
         return fresh
     # A Byzantine validator may lie about which block was prepared, so the ROUND_CHANGEs
@@ -173,9 +173,9 @@ def is_justified_proposal(
         proposal.height, highest.payload.prepared_round or 0, proposal.digest
     )
     claimed = any(
-        prepare_of(signed.payload) == expected for signed in message.round_changes
+        claimed_prepare(signed.payload) == expected for signed in message.round_changes
     )
-    return claimed and is_prepared(message.prepares, expected, validators)
+    return claimed and is_prepare_quorum(message.prepares, expected, validators)
 
 
 def _is_quorum_for_round(message: ProposalMessage, validators: ValidatorSet) -> bool:
@@ -194,13 +194,13 @@ def _is_quorum_for_round(message: ProposalMessage, validators: ValidatorSet) -> 
     return is_quorum(message.round_changes, validators)
 
 
-class Rounds:
+class RoundManager:
     """Starts and ends the rounds of one height, and makes this node's proposals."""
 
     def __init__(self, config: EngineConfig, state: HeightState, out: Outbox) -> None:
         self._config = config
         self._state = state
-        self._out = out
+        self._outbox = out
 
     # --- round 0 ---
 
@@ -208,36 +208,36 @@ class Rounds:
         """Schedule the start of round 0. If this node already signed at this height
         before a restart, resume the round in which it last signed instead.
         """
-        state, guard = self._state, self._out.guard
+        state, guard = self._state, self._outbox.guard
         if not state.active:
             return
         if guard.has_signed_at(state.height):
             state.prepared = guard.prepared
-            self.enter(guard.round)
-            for draft in guard.drafts():
-                self._out.emit(SignAndBroadcast(draft))
+            self.enter_round(guard.round)
+            for draft in guard.latest_round_drafts():
+                self._outbox.emit(SignAndBroadcast(draft))
             return
         idle_ms = 0 if pending else self._config.empty_block_period_ms
-        self._start_in(max(idle_ms, self._config.min_block_interval_ms))
+        self._schedule_start(max(idle_ms, self._config.min_block_interval_ms))
 
     def on_transactions_pending(self) -> None:
         """Start round 0 after a short delay in which more transactions can arrive. Do
         nothing if round 0 is already scheduled to start sooner.
         """
-        deadline_ms = self._out.deadlines.get(TimerKind.START)
+        deadline_ms = self._outbox.deadlines.get(TimerKind.START)
         if deadline_ms is None:
             return
-        passed_ms = self._out.now_ms - self._state.started_ms
+        passed_ms = self._outbox.now_ms - self._state.started_ms
         interval_ms = self._config.min_block_interval_ms - passed_ms
         wait_ms = max(self._config.gathering_ms, interval_ms)
-        if self._out.now_ms + wait_ms < deadline_ms:
-            self._start_in(wait_ms)
+        if self._outbox.now_ms + wait_ms < deadline_ms:
+            self._schedule_start(wait_ms)
 
-    def _start_in(self, wait_ms: int) -> None:
+    def _schedule_start(self, wait_ms: int) -> None:
         if wait_ms > 0:
-            self._out.set_timer(TimerKind.START, wait_ms, self._state)
+            self._outbox.set_timer(TimerKind.START, wait_ms, self._state)
         else:
-            self._out.cancel(TimerKind.START)
+            self._outbox.cancel(TimerKind.START)
             self._on_start()
 
     def _on_start(self) -> None:
@@ -245,34 +245,36 @@ class Rounds:
         (`UponBlockTimeout` in the QBFT specification).
         """
         state = self._state
-        state.enter(0)
-        state.begun_ms = self._out.now_ms
-        self._out.set_timer(TimerKind.ROUND, state.proposal_wait_ms, state)
+        state.enter_round(0)
+        state.round_zero_start_ms = self._outbox.now_ms
+        self._outbox.set_timer(TimerKind.ROUND, state.proposal_wait_ms, state)
         if self._is_proposer():
-            self._build(Justification(None))
+            self._request_block_build(Justification(None))
 
     # --- timers ---
 
     def on_timer(self, event: TimerFired) -> None:
         """Handle an expired timer. Replaced and cancelled timers are ignored."""
         state, kind = self._state, event.kind
-        deadline_ms = self._out.deadlines.get(kind)
+        deadline_ms = self._outbox.deadlines.get(kind)
         if deadline_ms is None or event.round != state.round:
             return
         # The timer's deadline was postponed after this event was scheduled.
         if event.at_ms < deadline_ms:
-            self._out.rearm(kind, state)
+            self._outbox.rearm(kind, state)
             return
-        del self._out.deadlines[kind]
+        del self._outbox.deadlines[kind]
         if kind is TimerKind.START:
             self._on_start()
         elif kind is TimerKind.ROUND:
-            was_live = state.is_live or state.accepted is not None
-            state.failed_live = state.failed_live + 1 if was_live else 0
+            was_live = state.has_round_quorum or state.accepted is not None
+            state.failed_quorum_rounds = (
+                state.failed_quorum_rounds + 1 if was_live else 0
+            )
             round_ = self._next_round()
             if round_ > state.round + 1:
                 state.jumped_to = round_
-            self._change(round_)
+            self._send_round_change(round_)
             self._justify_jump()
         else:
             self._resend()
@@ -289,18 +291,20 @@ class Rounds:
         without voting. The result is then the highest round of any live validator.
         """
         state = self._state
-        coming = [r for r in self._rounds_of_present() if r >= state.round - 1]
-        rounds = sorted([state.round, *coming])
+        upcoming_rounds = [
+            r for r in self._live_validator_rounds() if r >= state.round - 1
+        ]
+        rounds = sorted([state.round, *upcoming_rounds])
         following = state.round + 1
         if len(rounds) < state.validators.quorum:
-            state.in_vain = 0
+            state.stalled_rounds = 0
             return following
-        state.in_vain += 1
+        state.stalled_rounds += 1
         if state.round == 0:
             # A validator that is online may send nothing in round 0, so it is too early
             # to conclude that those in later rounds are needed for a quorum.
             return following
-        is_stuck = state.in_vain >= self._rounds_to_try
+        is_stuck = state.stalled_rounds >= self._max_stalled_rounds
         common = rounds[-1 if is_stuck else state.validators.quorum - 1]
         return max(following, min(common, state.round + MAX_ROUND_JUMP))
 
@@ -313,65 +317,77 @@ class Rounds:
         log, round_ = self._state.log, self._state.jumped_to
         if round_ is None:
             return
-        found = []
-        for who in self._state.validators.addresses:
-            ahead = [m for m in log.newest_of(who) if m.signed.payload.round >= round_]
-            if ahead and who != self._config.own:
-                found.append(ahead[-1])
-        for claim in found[: self._state.validators.faulty_max]:
-            self._out.emit(Broadcast(claim))
+        justification = []
+        for validator in self._state.validators.addresses:
+            ahead = [
+                m
+                for m in log.latest_messages(validator)
+                if m.signed.payload.round >= round_
+            ]
+            if ahead and validator != self._config.own:
+                justification.append(ahead[-1])
+        for claim in justification[: self._state.validators.max_faulty]:
+            self._outbox.emit(Broadcast(claim))
 
     @property
-    def _rounds_to_try(self) -> int:
+    def _max_stalled_rounds(self) -> int:
         return FAILED_ROTATIONS_BEFORE_JUMP * len(self._state.validators)
 
     def _resend(self) -> None:
         """Retransmit this round's messages, in case they were lost."""
-        for message in self._state.own.values():
+        for message in self._state.own_messages.values():
             if message.signed.payload.round == self._state.round:
-                self._out.emit(Broadcast(message))
+                self._outbox.emit(Broadcast(message))
         self._justify_jump()
-        self._out.relay.begin_interval()
-        self.pass_on_again(self._out.relay.routes)
-        self._out.set_timer(TimerKind.RESEND, self._config.resend_ms, self._state)
+        self._outbox.relay.begin_interval()
+        self.relay_latest_messages(self._outbox.relay.routes)
+        self._outbox.set_timer(
+            TimerKind.RESEND, self._config.resend_interval_ms, self._state
+        )
 
-    def _rounds_of_present(self) -> list[int]:
-        return self._state.log.rounds_of_present(self._alive_since_ms, self._config.own)
+    def _live_validator_rounds(self) -> list[int]:
+        return self._state.log.live_validator_rounds(
+            self._alive_since_ms, self._config.own
+        )
 
     @property
     def _alive_since_ms(self) -> int:
-        return self._out.now_ms - self._config.alive_ms
+        return self._outbox.now_ms - self._config.liveness_window_ms
 
-    def pass_on_again(self, routes: Mapping[Address, Sequence[Address]]) -> None:
+    def relay_latest_messages(
+        self, routes: Mapping[Address, Sequence[Address]]
+    ) -> None:
         """Relay validators' latest messages again. `routes` maps each validator to the
         peers that should receive its messages.
         """
         justified = self._state.justified
         for author, peers in routes.items():
-            messages = self._state.log.newest_of(author)
+            messages = self._state.log.latest_messages(author)
             if justified is not None and justified.signed.author == author:
                 messages.insert(0, justified)
             for message in messages:
                 for peer in peers:
-                    self._out.emit(SendTo(peer, message))
+                    self._outbox.emit(SendTo(peer, message))
 
     # --- round changes ---
 
-    def enter(self, round_: int) -> None:
+    def enter_round(self, round_: int) -> None:
         """Enter `round_` and start its timers."""
-        self._state.enter(round_)
-        self._out.cancel(TimerKind.START)
+        self._state.enter_round(round_)
+        self._outbox.cancel(TimerKind.START)
         if self._state.active and round_ > 0:
-            self._out.set_timer(TimerKind.RESEND, self._config.resend_ms, self._state)
-        self._wait(round_)
+            self._outbox.set_timer(
+                TimerKind.RESEND, self._config.resend_interval_ms, self._state
+            )
+        self._restart_round_timer(round_)
 
-    def on_accepted(self) -> None:
+    def on_proposal_accepted(self) -> None:
         """Restart the round timer after accepting a PROPOSAL, so that there is time to
         validate the block and vote on it.
         """
-        self._wait(self._state.doublings)
+        self._restart_round_timer(self._state.doublings)
 
-    def _wait(self, doublings: int) -> None:
+    def _restart_round_timer(self, doublings: int) -> None:
         """Restart the round timer, with the timeout doubled `doublings` more times. A
         node that may not sign sets no timers.
         """
@@ -379,44 +395,46 @@ class Rounds:
         state.doublings = doublings
         if not state.active:
             return
-        wait_ms = config.timeout_ms(state.patience + doublings)
-        self._out.set_timer(TimerKind.ROUND, wait_ms, state)
+        wait_ms = config.timeout_ms(state.backoff_exponent + doublings)
+        self._outbox.set_timer(TimerKind.ROUND, wait_ms, state)
         # Round 0 normally has no retransmission timer. Start one if the round's timeout
         # has been raised above the base timeout.
         is_long = wait_ms > config.round_timeout_ms
-        if is_long and TimerKind.RESEND not in self._out.deadlines:
-            self._out.set_timer(TimerKind.RESEND, config.round_timeout_ms, state)
+        if is_long and TimerKind.RESEND not in self._outbox.deadlines:
+            self._outbox.set_timer(TimerKind.RESEND, config.round_timeout_ms, state)
 
-    def follow(self) -> None:
+    def skip_to_later_round(self) -> None:
         """Jump to a later round once f+1 other validators have reached it.
 
         At most f validators are Byzantine, so at least one of the f+1 is honest
         (`UponRoundChange` in the QBFT specification).
         """
-        if self._state.log.highest <= self._state.round:
+        if self._state.log.highest_round <= self._state.round:
             return  # No validator is in a later round.
-        needed = self._state.validators.faulty_max + 1
+        needed = self._state.validators.max_faulty + 1
         target = self._state.log.round_reached_by(needed, self._config.own)
         if target > self._state.round:
-            self._change(target)
+            self._send_round_change(target)
 
-    def _change(self, round_: int) -> None:
+    def _send_round_change(self, round_: int) -> None:
         """Enter `round_` and broadcast a ROUND_CHANGE. If this node has prepared a
         block, the message includes the PREPAREs that prove it.
         """
         state, prepared = self._state, self._state.prepared
-        if round_ - state.round >= self._rounds_to_try:
+        if round_ - state.round >= self._max_stalled_rounds:
             # This node is skipping many rounds to catch up with other validators, so
             # reset its count of failed rounds.
-            state.in_vain = 0
-        self.enter(round_)
+            state.stalled_rounds = 0
+        self.enter_round(round_)
         if prepared is None:
-            self._out.sign(RoundChangeDraft(RoundChange(state.height, round_)), state)
+            self._outbox.sign(
+                RoundChangeDraft(RoundChange(state.height, round_)), state
+            )
             return
         change = RoundChange(state.height, round_, prepared.round, prepared.digest)
-        self._out.sign(RoundChangeDraft(change, prepared.prepares), state)
+        self._outbox.sign(RoundChangeDraft(change, prepared.prepares), state)
 
-    def on_presence(self) -> None:
+    def adjust_round_timer(self) -> None:
         """Adjust the round timer after learning which rounds the other validators are
         in.
 
@@ -427,28 +445,30 @@ class Rounds:
         state, quorum = self._state, self._state.validators.quorum
         if state.round == 0 or not state.active:
             return
-        rounds = [state.round, *self._rounds_of_present()]
+        rounds = [state.round, *self._live_validator_rounds()]
         if rounds.count(state.round) >= quorum:
-            if not state.is_live:
-                self._on_quorum()
+            if not state.has_round_quorum:
+                self._on_round_quorum()
         elif sum(r >= state.round for r in rounds) >= quorum:
-            full_ms = self._config.timeout_ms(state.patience + state.doublings)
+            full_ms = self._config.timeout_ms(state.backoff_exponent + state.doublings)
             if not state.accepted:
                 # Shorten the round, but do not end it immediately. Messages from slow,
                 # honest validators may still arrive, and the validator that claims to
                 # be in a later round may be lying.
-                self._out.hasten(TimerKind.ROUND, full_ms // TIMEOUT_DIVISOR, state)
+                self._outbox.shorten_timer(
+                    TimerKind.ROUND, full_ms // TIMEOUT_DIVISOR, state
+                )
             elif full_ms == self._config.timeout_cap_ms:
                 # The round timeout is at its maximum, so every validator's rounds are
                 # equally long. This node could then never catch up with a validator
                 # that is one round ahead, so shorten this round by a quarter. The block
                 # can still be executed, because execution may take only half of the
                 # maximum timeout.
-                self._out.hasten(
+                self._outbox.shorten_timer(
                     TimerKind.ROUND, full_ms - full_ms // TIMEOUT_DIVISOR, state
                 )
 
-    def _on_quorum(self) -> None:
+    def _on_round_quorum(self) -> None:
         """Restart the round timer now that a quorum of validators has reached this
         round.
 
@@ -456,13 +476,17 @@ class Rounds:
         These doublings are skipped if this round's proposer appears to be offline.
         """
         state, config = self._state, self._config
-        state.is_live = True
+        state.has_round_quorum = True
         state.jumped_to = None
-        self._wait(state.failed_live)
+        self._restart_round_timer(state.failed_quorum_rounds)
         proposer, since_ms = state.proposer(state.round), self._alive_since_ms
-        is_here = proposer == config.own or state.log.is_heard_since(since_ms, proposer)
-        if not is_here and not state.accepted:
-            self._out.hasten(TimerKind.ROUND, config.timeout_ms(state.patience), state)
+        is_proposer_live = proposer == config.own or state.log.has_message_since(
+            since_ms, proposer
+        )
+        if not is_proposer_live and not state.accepted:
+            self._outbox.shorten_timer(
+                TimerKind.ROUND, config.timeout_ms(state.backoff_exponent), state
+            )
 
     # --- proposing ---
 
@@ -471,7 +495,7 @@ class Rounds:
         state = self._state
         if not state.active or state.proposer(state.round) != self._config.own:
             return False
-        return self._out.guard.may_propose(state.height, state.round)
+        return self._outbox.guard.may_propose(state.height, state.round)
 
     def propose_if_justified(self) -> None:
         """Propose once the round has a quorum of ROUND_CHANGEs (UponRoundChange)."""
@@ -483,49 +507,55 @@ class Rounds:
         changes = state.log.round_changes(state.round)
         if len(changes) < state.validators.quorum:
             return
-        usable = self._usable(changes)
+        usable = self._usable_round_changes(changes)
         if len(usable) < state.validators.quorum:
-            self._request_prepared(changes)
+            self._request_prepared_blocks(changes)
             return
         signed = tuple(message.signed for message in usable)
         highest = max(usable, key=_prepared_round)
         digest = highest.signed.payload.prepared_digest
         if digest is None:
-            self._build(Justification(None, signed))
+            self._request_block_build(Justification(None, signed))
         else:
             state.justification = Justification(digest, signed, highest.prepares)
             self._propose(state.blocks[digest], state.justification)
 
-    def _usable(self, changes: list[RoundChangeMessage]) -> list[RoundChangeMessage]:
+    def _usable_round_changes(
+        self, changes: list[RoundChangeMessage]
+    ) -> list[RoundChangeMessage]:
         """Return the ROUND_CHANGEs that do not require a block that this node lacks.
 
         Any quorum of ROUND_CHANGEs justifies a PROPOSAL. A validator that reports a
         prepared block and withholds it must not keep the others from forming one.
         """
-        held = [m for m in changes if self._missing_block(m) is None]
-        highest = max(map(_prepared_round, held), default=-1)
-        return [m for m in changes if m in held or _prepared_round(m) < highest]
+        with_block = [m for m in changes if self._missing_block(m) is None]
+        highest = max(map(_prepared_round, with_block), default=-1)
+        return [m for m in changes if m in with_block or _prepared_round(m) < highest]
 
     def _missing_block(self, change: RoundChangeMessage) -> Hash32 | None:
         digest = change.signed.payload.prepared_digest
         return None if digest is None or self._state.has_body(digest) else digest
 
-    def _request_prepared(self, changes: list[RoundChangeMessage]) -> None:
+    def _request_prepared_blocks(self, changes: list[RoundChangeMessage]) -> None:
         """Request each missing block that would complete a quorum, once per round."""
         state = self._state
-        enough = sorted(map(_prepared_round, changes))[state.validators.quorum - 1]
-        useful = [change for change in changes if _prepared_round(change) >= enough]
+        quorum_round = sorted(map(_prepared_round, changes))[
+            state.validators.quorum - 1
+        ]
+        useful = [
+            change for change in changes if _prepared_round(change) >= quorum_round
+        ]
         for digest in map(self._missing_block, useful):
             if digest is not None and digest not in state.requested:
                 state.requested[digest] = None
-                self._out.emit(ObtainBlock(state.height, digest))
+                self._outbox.emit(ObtainBlock(state.height, digest))
 
-    def _build(self, justification: Justification) -> None:
+    def _request_block_build(self, justification: Justification) -> None:
         state = self._state
         state.justification = justification
-        halvings = block_halvings(state.round, state.missed)
-        effect = BuildBlock(state.height, state.round, halvings, state.patience)
-        self._out.emit(effect)
+        halvings = block_halvings(state.round, state.missed_turns)
+        effect = BuildBlock(state.height, state.round, halvings, state.backoff_exponent)
+        self._outbox.emit(effect)
 
     def on_block_built(self, event: BlockBuilt) -> None:
         """Propose the block that was just built. If building failed, or the round has
@@ -545,7 +575,7 @@ class Rounds:
         if block.digest not in state.requested:
             return
         del state.requested[block.digest]
-        state.remember(block)
+        state.remember_block(block)
         # Replace the unverified transaction hashes of any earlier PROPOSAL.
         state.blocks[block.digest] = block
         state.obtained[block.digest] = None
@@ -566,17 +596,17 @@ class Rounds:
         state = self._state
         proposal = Proposal(state.height, state.round, block.digest)
         changes, prepares = justification.round_changes, justification.prepares
-        self._out.sign(ProposalDraft(proposal, block, changes, prepares), state)
+        self._outbox.sign(ProposalDraft(proposal, block, changes, prepares), state)
 
 
-class Height:
+class HeightConsensus:
     """Consensus on the block of one height."""
 
     def __init__(self, config: EngineConfig, state: HeightState, out: Outbox) -> None:
         self.state = state
-        self.rounds = Rounds(config, state, out)
-        self._own = config.own
-        self._out = out
+        self.rounds = RoundManager(config, state, out)
+        self._own_address = config.own
+        self._outbox = out
 
     def on_message(self, peer: Address | None, message: Message) -> None:
         """Process a message for this height."""
@@ -586,33 +616,38 @@ class Height:
             # peer, because the author may have been a validator until recently.
             return
         # A peer's copy of this node's message may have altered attachments.
-        if signed.author == self._own and peer is None:
-            self._keep_own(message)
-        if state.phase is Phase.FINAL or not self._take(peer, message):
+        if signed.author == self._own_address and peer is None:
+            self._remember_own_message(message)
+        if state.phase is Phase.FINAL or not self._store_message(peer, message):
             return
-        state.log.hear(signed.author, signed.payload.round, self._out.now_ms)
-        if self._out.relay.routes:
-            self._pass_on(peer, message)
+        state.log.record_activity(
+            signed.author, signed.payload.round, self._outbox.now_ms
+        )
+        if self._outbox.relay.routes:
+            self._relay_message(peer, message)
         self._advance()
 
-    def _pass_on(self, source: Address | None, message: Message) -> None:
+    def _relay_message(self, source: Address | None, message: Message) -> None:
         """Relay a message to the peers that have no direct connection to its author.
 
         A PROPOSAL is relayed only if it has passed QBFT's justification check.
         """
         if isinstance(message, ProposalMessage) and message is not self.state.justified:
             return
-        for peer in self._out.relay.peers_for(source, message):
-            self._out.emit(SendTo(peer, message))
+        for peer in self._outbox.relay.relay_targets(source, message):
+            self._outbox.emit(SendTo(peer, message))
 
-    def _keep_own(self, message: Message) -> None:
+    def _remember_own_message(self, message: Message) -> None:
         """Keep this node's latest message of each type for retransmission."""
         payload = message.signed.payload
-        kept = self.state.own.get(payload.code)
-        if kept is None or payload.round >= kept.signed.payload.round:
-            self.state.own[payload.code] = message
+        already_signed = self.state.own_messages.get(payload.code)
+        if (
+            already_signed is None
+            or payload.round >= already_signed.signed.payload.round
+        ):
+            self.state.own_messages[payload.code] = message
 
-    def _take(self, peer: Address | None, message: Message) -> bool:
+    def _store_message(self, peer: Address | None, message: Message) -> bool:
         """Store a message, and return False if it is invalid or conflicts with an
         earlier one.
 
@@ -620,34 +655,34 @@ class Height:
         are recorded as evidence of double signing.
         """
         log = self.state.log
-        known: AnySigned | None
+        existing: AnySigned | None
         match message:
             case ProposalMessage():
-                known = log.add_proposal(message.signed)
-                if known is None and not self._on_proposal(peer, message):
+                existing = log.add_proposal(message.signed)
+                if existing is None and not self._on_proposal(peer, message):
                     return False
             case PrepareMessage():
-                known = log.add_prepare(message.signed)
+                existing = log.add_prepare(message.signed)
             case CommitMessage():
-                known = log.add_commit(message.signed)
-                if known is None:
+                existing = log.add_commit(message.signed)
+                if existing is None:
                     self._on_commit(message.signed.payload)
             case RoundChangeMessage():
                 if not is_justified_round_change(message, self.state.validators):
-                    self._out.report(peer, "its ROUND_CHANGE is not justified")
+                    self._outbox.report(peer, "its ROUND_CHANGE is not justified")
                     return False
-                known = log.add_round_change(message)
-        if known is None:
+                existing = log.add_round_change(message)
+        if existing is None:
             return True
-        evidence = log.accuse(known, message.signed)
+        evidence = log.equivocation_evidence(existing, message.signed)
         if evidence is not None:
-            self._out.emit(RecordEvidence(evidence))
-            if message.signed.author != self._own:
+            self._outbox.emit(RecordEvidence(evidence))
+            if message.signed.author != self._own_address:
                 # A validator signed two conflicting messages, perhaps because its key
                 # runs on two hosts. Send the second message back to that validator. If
                 # the receiving host did not sign the message, it learns that its key is
                 # in use elsewhere.
-                self._out.emit(SendTo(message.signed.author, message))
+                self._outbox.emit(SendTo(message.signed.author, message))
         return False
 
     def _advance(self) -> None:
@@ -658,9 +693,9 @@ class Height:
         if state.phase is Phase.FINAL:
             return
         # Most heights finish in round 0 and can skip these round change checks.
-        if state.round or state.log.highest:
-            self.rounds.follow()
-            self.rounds.on_presence()
+        if state.round or state.log.highest_round:
+            self.rounds.skip_to_later_round()
+            self.rounds.adjust_round_timer()
         if state.phase is Phase.PROPOSAL:
             self.rounds.propose_if_justified()
         elif state.phase is Phase.PREPARE and state.active:
@@ -675,47 +710,50 @@ class Height:
         """
         state, proposal = self.state, message.signed.payload
         if message.signed.author != state.proposer(proposal.round):
-            self._out.report(peer, "it proposed out of its turn")
+            self._outbox.report(peer, "it proposed out of its turn")
             return False
-        if not is_bound_to(message, state.parent):
-            self._out.report(peer, "its block does not follow the head")
+        if not is_block_consistent(message, state.parent):
+            self._outbox.report(peer, "its block does not follow the head")
             return False
         is_first = proposal.round == state.round and state.accepted is None
         if proposal.round <= state.round and not is_first:
-            self._on_late(message)
+            self._on_late_proposal(message)
             return True
         if not is_justified_proposal(message, state.validators, state.parent):
-            self._out.report(peer, "its PROPOSAL is not justified")
+            self._outbox.report(peer, "its PROPOSAL is not justified")
             return False
-        self._accept(peer, message)
+        self._accept_proposal(peer, message)
         return True
 
-    def _on_late(self, message: ProposalMessage) -> None:
+    def _on_late_proposal(self, message: ProposalMessage) -> None:
         """Keep a PROPOSAL that arrived too late for this node to vote on.
 
         Other validators may still commit the proposed block. They may also depend on
         this node to relay the PROPOSAL to them.
         """
-        state, kept = self.state, self.state.justified
-        state.remember(message.block)
-        is_newer = not kept or kept.signed.payload.round < message.signed.payload.round
+        state, justified = self.state, self.state.justified
+        state.remember_block(message.block)
+        is_newer = (
+            not justified
+            or justified.signed.payload.round < message.signed.payload.round
+        )
         if is_newer and is_justified_proposal(message, state.validators, state.parent):
             state.justified = message
 
-    def _accept(self, peer: Address | None, message: ProposalMessage) -> None:
+    def _accept_proposal(self, peer: Address | None, message: ProposalMessage) -> None:
         """Accept the PROPOSAL for its round and request validation of its block."""
         state, round_ = self.state, message.signed.payload.round
         if round_ > state.round or state.phase is Phase.WAITING:
-            self.rounds.enter(round_)
+            self.rounds.enter_round(round_)
         else:
-            self.rounds.on_accepted()
+            self.rounds.on_proposal_accepted()
         state.accepted = state.justified = message
-        state.accepted_ms = self._out.now_ms
+        state.accepted_ms = self._outbox.now_ms
         state.phase = Phase.VALIDATING
-        state.remember(message.block)
+        state.remember_block(message.block)
         source = message.signed.author if peer is None else peer
         is_prepared = bool(message.prepares)
-        self._out.emit(
+        self._outbox.emit(
             ValidateBlock(
                 state.height, round_, message.block, source, prepared=is_prepared
             )
@@ -738,7 +776,7 @@ class Height:
         if accepted.block.digest == event.digest:
             state.phase = Phase.PREPARE
             payload = Prepare(state.height, state.round, event.digest)
-            self._out.sign(PrepareDraft(payload), state)
+            self._outbox.sign(PrepareDraft(payload), state)
             self._advance()
 
     def _on_block_invalid(self, event: BlockValidated) -> None:
@@ -748,14 +786,14 @@ class Height:
         if event.certified:
             block = f"block {event.height} 0x{event.digest.hex()}"
             reason = f"a quorum committed {block}, invalid here: {event.reason}"
-            self._out.emit(Halt(reason))
+            self._outbox.emit(Halt(reason))
             return
         accepted = self.state.accepted
         if accepted is None or accepted.block.digest != event.digest:
             return
-        if not event.depends_on_clock and accepted.signed.author != self._own:
+        if not event.depends_on_clock and accepted.signed.author != self._own_address:
             reason = f"it proposed an invalid block: {event.reason}"
-            self._out.report(accepted.signed.author, reason)
+            self._outbox.report(accepted.signed.author, reason)
 
     # --- PREPARE ---
 
@@ -775,8 +813,8 @@ class Height:
         state.prepared = PreparedCertificate(
             state.height, state.round, digest, tuple(prepares[:quorum])
         )
-        self._out.emit(PersistBody(state.height, digest))
-        self._out.sign(CommitDraft(Commit(state.height, state.round, digest)), state)
+        self._outbox.emit(PersistBody(state.height, digest))
+        self._outbox.sign(CommitDraft(Commit(state.height, state.round, digest)), state)
 
     # --- COMMIT ---
 
@@ -795,7 +833,7 @@ class Height:
         )
         state.certificate = certificate
         state.phase = Phase.FINAL
-        self._out.cancel_all()
+        self._outbox.cancel_all()
         self._finalize(certificate)
 
     def _finalize(self, certificate: CommitCertificate) -> None:
@@ -805,15 +843,15 @@ class Height:
             return
         if digest in state.valid:
             state.is_stored = True
-            self._out.emit(CommitBlock(certificate))
+            self._outbox.emit(CommitBlock(certificate))
             return
         block = state.blocks.get(digest)
         if block is None:
-            self._out.emit(ObtainBlock(state.height, digest))
+            self._outbox.emit(ObtainBlock(state.height, digest))
             return
         proposer = state.proposer(certificate.round)
         round_ = certificate.round
-        self._out.emit(
+        self._outbox.emit(
             ValidateBlock(state.height, round_, block, proposer, certified=True)
         )
 
@@ -825,5 +863,5 @@ class Height:
         if certificate is None:
             self.rounds.on_block_obtained(event.block)
         elif certificate.digest == event.block.digest:
-            self.state.remember(event.block)
+            self.state.remember_block(event.block)
             self._finalize(certificate)

@@ -2,10 +2,10 @@
 round, and the actions to perform.
 
 Message storage is bounded. `MessageLog` keeps each validator's PROPOSALs, PREPAREs and
-COMMITs from its latest ROUNDS_KEPT rounds, and its latest ROUND_CHANGE. A second,
-different message of the same type and round is recorded as evidence of double signing
-and otherwise ignored. Messages for later heights are buffered per authenticated peer,
-so a flooding peer fills only its own buffer.
+COMMITs from its latest MAX_RETAINED_ROUNDS rounds, and its latest ROUND_CHANGE. A
+second, different message of the same type and round is recorded as evidence of double
+signing and otherwise ignored. Messages for later heights are buffered per authenticated
+peer, so a flooding peer fills only its own buffer.
 
 Every signature is requested through `Outbox.sign`. That method refuses to sign a
 message that conflicts with an earlier one, and has each message logged to disk before
@@ -46,13 +46,13 @@ from chandlery.node.consensus.messages import (
     RoundChangeMessage,
     Signed,
 )
-from chandlery.node.consensus.safety import ORDER, Permit, SigningGuard
+from chandlery.node.consensus.safety import ORDER, SigningDecision, SigningGuard
 from chandlery.node.primitives.types import Address, Hash32
 
-ROUNDS_KEPT = 8
+MAX_RETAINED_ROUNDS = 8
 FUTURE_MESSAGES_PER_PEER = 64
 FUTURE_PROPOSALS_PER_PEER = 4
-FUTURE_PEERS = 256
+MAX_FUTURE_PEERS = 256
 
 B = TypeVar("B", Prepare, Commit)
 
@@ -66,38 +66,38 @@ class MessageLog:
         self._prepares: dict[Address, dict[int, Signed[Prepare]]] = {}
         self._commits: dict[Address, dict[int, Signed[Commit]]] = {}
         self._round_changes: dict[Address, RoundChangeMessage] = {}
-        self._accused: dict[tuple[Address, int], None] = {}
-        self.reached: dict[Address, int] = {}
+        self._reported_equivocations: dict[tuple[Address, int], None] = {}
+        self.round_by_validator: dict[Address, int] = {}
         """The highest round in which each validator has sent a message."""
-        self.highest = 0
+        self.highest_round = 0
         """The highest round in which any validator has sent a message."""
-        self._heard_ms: dict[Address, int] = {}
+        self._last_seen_ms: dict[Address, int] = {}
 
-    def hear(self, author: Address, round_: int, at_ms: int) -> None:
+    def record_activity(self, author: Address, round_: int, at_ms: int) -> None:
         """Record that `author` is live and has reached at least `round_`."""
-        if round_ >= self.reached.get(author, 0):
-            self.reached[author] = round_
-        if round_ > self.highest:
-            self.highest = round_
-        self._heard_ms[author] = at_ms
+        if round_ >= self.round_by_validator.get(author, 0):
+            self.round_by_validator[author] = round_
+        if round_ > self.highest_round:
+            self.highest_round = round_
+        self._last_seen_ms[author] = at_ms
 
     def add_proposal(self, signed: Signed[Proposal]) -> AnySigned | None:
         """Store a PROPOSAL and return None. If its author already sent a different
         PROPOSAL in the same round, return that earlier one instead.
         """
-        return _keep(self._proposals.setdefault(signed.author, {}), signed)
+        return _store_by_round(self._proposals.setdefault(signed.author, {}), signed)
 
     def add_prepare(self, signed: Signed[Prepare]) -> AnySigned | None:
         """Store a PREPARE and return None. If its author already sent a different
         PREPARE in the same round, return that earlier one instead.
         """
-        return _keep(self._prepares.setdefault(signed.author, {}), signed)
+        return _store_by_round(self._prepares.setdefault(signed.author, {}), signed)
 
     def add_commit(self, signed: Signed[Commit]) -> AnySigned | None:
         """Store a COMMIT and return None. If its author already sent a different COMMIT
         in the same round, return that earlier one instead.
         """
-        return _keep(self._commits.setdefault(signed.author, {}), signed)
+        return _store_by_round(self._commits.setdefault(signed.author, {}), signed)
 
     def add_round_change(self, message: RoundChangeMessage) -> AnySigned | None:
         """Store a ROUND_CHANGE and return None. Only the one with the highest round is
@@ -111,47 +111,49 @@ class MessageLog:
         if latest is None or signed.payload.round > latest.signed.payload.round:
             self._round_changes[signed.author] = message
             return None
-        known = latest.signed
-        same_round = signed.payload.round == known.payload.round
-        return known if same_round and signed.payload != known.payload else None
+        existing = latest.signed
+        same_round = signed.payload.round == existing.payload.round
+        return existing if same_round and signed.payload != existing.payload else None
 
-    def accuse(self, first: AnySigned, second: AnySigned) -> Evidence | None:
+    def equivocation_evidence(
+        self, first: AnySigned, second: AnySigned
+    ) -> Evidence | None:
         """Return evidence of equivocation, or None if it was already reported.
 
         Evidence is limited to one per validator, message type and height, so that a
         Byzantine validator cannot fill the disk.
         """
         key = (second.author, second.payload.code)
-        if key in self._accused:
+        if key in self._reported_equivocations:
             return None
-        self._accused[key] = None
+        self._reported_equivocations[key] = None
         return Evidence(first, second)
 
     def prepares(self, round_: int, digest: Hash32) -> list[Signed[Prepare]]:
         """Return the PREPAREs for this round and block, in validator order."""
-        return _matching(self._prepares, self._validators, round_, digest)
+        return _matching_votes(self._prepares, self._validators, round_, digest)
 
     def commits(self, round_: int, digest: Hash32) -> list[Signed[Commit]]:
         """Return the COMMITs for this round and block, in validator order."""
-        return _matching(self._commits, self._validators, round_, digest)
+        return _matching_votes(self._commits, self._validators, round_, digest)
 
     def round_changes(self, round_: int) -> list[RoundChangeMessage]:
         """Return the stored ROUND_CHANGEs for exactly `round_`, in validator order."""
         latest = (self._round_changes.get(who) for who in self._validators.addresses)
         return [m for m in latest if m and m.signed.payload.round == round_]
 
-    def newest_of(self, author: Address) -> list[Message]:
+    def latest_messages(self, author: Address) -> list[Message]:
         """Return the author's latest ROUND_CHANGE, PREPARE and COMMIT, in order."""
-        found: list[Message] = []
+        newest: list[Message] = []
         if author in self._round_changes:
-            found.append(self._round_changes[author])
+            newest.append(self._round_changes[author])
         if prepares := self._prepares.get(author):
-            found.append(PrepareMessage(prepares[max(prepares)]))
+            newest.append(PrepareMessage(prepares[max(prepares)]))
         if commits := self._commits.get(author):
-            found.append(CommitMessage(commits[max(commits)]))
-        return found
+            newest.append(CommitMessage(commits[max(commits)]))
+        return newest
 
-    def authors_in(self, round_: int) -> tuple[tuple[Address, ...], ...]:
+    def senders_in_round(self, round_: int) -> tuple[tuple[Address, ...], ...]:
         """Return the senders of each message type in `round_`.
 
         The four tuples are for PROPOSAL, PREPARE, COMMIT and ROUND_CHANGE.
@@ -162,48 +164,52 @@ class MessageLog:
         changed = tuple(m.signed.author for m in self.round_changes(round_))
         return (*authors, changed)
 
-    def is_heard_since(self, since_ms: int, who: Address) -> bool:
+    def has_message_since(self, since_ms: int, who: Address) -> bool:
         """Return whether a message from validator `who` arrived since `since_ms`."""
-        heard_ms = self._heard_ms.get(who)
-        return heard_ms is not None and heard_ms >= since_ms
+        last_heard_ms = self._last_seen_ms.get(who)
+        return last_heard_ms is not None and last_heard_ms >= since_ms
 
     def round_reached_by(self, count: int, apart_from: Address | None) -> int:
         """Return the highest round that at least `count` validators have reached, or 0.
         The validator `apart_from` is not counted.
         """
-        others = [r for who, r in self.reached.items() if who != apart_from]
+        others = [r for who, r in self.round_by_validator.items() if who != apart_from]
         others.sort(reverse=True)
         return others[count - 1] if len(others) >= count else 0
 
-    def rounds_of_present(self, since_ms: int, apart_from: Address | None) -> list[int]:
+    def live_validator_rounds(
+        self, since_ms: int, apart_from: Address | None
+    ) -> list[int]:
         """Return, sorted, the highest round of each validator that has sent a message
         since `since_ms`. The validator `apart_from` is left out.
         """
         return sorted(
             round_
-            for who, round_ in self.reached.items()
-            if who != apart_from and self.is_heard_since(since_ms, who)
+            for who, round_ in self.round_by_validator.items()
+            if who != apart_from and self.has_message_since(since_ms, who)
         )
 
 
-def _keep(rounds: dict[int, Signed[P]], signed: Signed[P]) -> Signed[P] | None:
+def _store_by_round(
+    rounds: dict[int, Signed[P]], signed: Signed[P]
+) -> Signed[P] | None:
     """Store the message `signed` under its round and return None. If a different
     message is already stored for that round, return the stored message instead.
 
-    Only the latest ROUNDS_KEPT rounds are kept.
+    Only the latest MAX_RETAINED_ROUNDS rounds are kept.
     """
     round_ = signed.payload.round
-    known = rounds.get(round_)
-    if known is not None:
-        return known if known.payload != signed.payload else None
+    existing = rounds.get(round_)
+    if existing is not None:
+        return existing if existing.payload != signed.payload else None
     rounds[round_] = signed
-    if len(rounds) > ROUNDS_KEPT:
+    if len(rounds) > MAX_RETAINED_ROUNDS:
         del rounds[min(rounds)]
     return None
 
 
-def _matching(
-    kept: dict[Address, dict[int, Signed[B]]],
+def _matching_votes(
+    by_author: dict[Address, dict[int, Signed[B]]],
     validators: ValidatorSet,
     round_: int,
     digest: Hash32,
@@ -211,13 +217,13 @@ def _matching(
     return [
         signed
         for who in validators.addresses
-        if who in kept
-        and (signed := kept[who].get(round_)) is not None
+        if who in by_author
+        and (signed := by_author[who].get(round_)) is not None
         and signed.payload.digest == digest
     ]
 
 
-class FutureWindow:
+class FutureMessageBuffer:
     """A bounded buffer, per peer, of the latest consensus messages for future heights.
 
     Older messages can be dropped safely. A node that is so far behind that the buffer
@@ -231,36 +237,36 @@ class FutureWindow:
     def add(self, peer: Address, message: Message) -> None:
         """Buffer a message, evicting the peer's oldest one if its buffer is full."""
         is_proposal = isinstance(message, ProposalMessage)
-        kept = self._proposals if is_proposal else self._messages
-        if peer not in kept:
-            if len(kept) >= FUTURE_PEERS:
+        buffer = self._proposals if is_proposal else self._messages
+        if peer not in buffer:
+            if len(buffer) >= MAX_FUTURE_PEERS:
                 return
             limit = (
                 FUTURE_PROPOSALS_PER_PEER if is_proposal else FUTURE_MESSAGES_PER_PEER
             )
-            kept[peer] = deque(maxlen=limit)
-        kept[peer].append(message)
+            buffer[peer] = deque(maxlen=limit)
+        buffer[peer].append(message)
 
-    def take(self, height: int) -> list[tuple[Address, Message]]:
+    def pop_height(self, height: int) -> list[tuple[Address, Message]]:
         """Remove and return the messages for `height`, PROPOSALs first.
 
         Messages for earlier heights are discarded.
         """
-        taken: list[tuple[Address, Message]] = []
-        for kept in (self._proposals, self._messages):
-            for peer in list(kept):
-                messages = kept.pop(peer)
+        released: list[tuple[Address, Message]] = []
+        for buffer in (self._proposals, self._messages):
+            for peer in list(buffer):
+                messages = buffer.pop(peer)
                 later = [m for m in messages if m.signed.payload.height > height]
-                taken += [
+                released += [
                     (peer, m) for m in messages if m.signed.payload.height == height
                 ]
                 if later:
-                    kept[peer] = deque(later, maxlen=messages.maxlen)
-        return taken
+                    buffer[peer] = deque(later, maxlen=messages.maxlen)
+        return released
 
     def __len__(self) -> int:
-        kept = (*self._proposals.values(), *self._messages.values())
-        return sum(len(messages) for messages in kept)
+        buffers = (*self._proposals.values(), *self._messages.values())
+        return sum(len(messages) for messages in buffers)
 
 
 MAX_KNOWN_BLOCKS = 8
@@ -312,17 +318,17 @@ class HeightState:
     """
     refusal: str
     """The reason why this node may not sign at this height; empty if it may."""
-    missed: int
+    missed_turns: int
     """Number of consecutive recent turns that the proposer of round 0 has missed. A
     validator misses its turn when it is first in line to propose but another
     validator's block becomes final.
     """
-    patience: int
+    backoff_exponent: int
     """Number of times that every timeout is doubled because the last block was slow."""
     log: MessageLog
     proposal_wait_ms: int
     """Milliseconds to wait for a PROPOSAL in round 0 before the round times out."""
-    begun_ms: int | None = None
+    round_zero_start_ms: int | None = None
     """The time at which round 0 began on this node. None if the round has not begun
     yet, or if this node received the PROPOSAL before it started the round itself.
     """
@@ -344,21 +350,22 @@ class HeightState:
     """The blocks in `blocks` whose bodies were fetched with ObtainBlock."""
     requested: dict[Hash32, None] = field(default_factory=dict)
     """The prepared blocks that were requested in this round and have not arrived."""
-    own: dict[MessageCode, Message] = field(default_factory=dict)
+    own_messages: dict[MessageCode, Message] = field(default_factory=dict)
     """This node's latest message of each type, kept for retransmission."""
-    is_live: bool = False
+    has_round_quorum: bool = False
     """Whether a quorum of validators has reached the current round (see
-    `Rounds.on_presence`).
+    `RoundManager.adjust_round_timer`).
     """
-    failed_live: int = 0
+    failed_quorum_rounds: int = 0
     """Number of consecutive rounds that timed out despite being active. A round is
     active once a quorum of validators has reached it or its PROPOSAL has been accepted.
     """
     doublings: int = 0
     """Number of times that the current round's timeout is doubled. These doublings are
-    in addition to those in `patience`, which apply to every round of the height.
+    in addition to those in `backoff_exponent`, which apply to every round of the
+    height.
     """
-    in_vain: int = 0
+    stalled_rounds: int = 0
     """Number of consecutive rounds that timed out although a quorum of validators was
     online. Validators that are two or more rounds behind this node do not count as
     online.
@@ -379,20 +386,20 @@ class HeightState:
         """Return the proposer of `round_` at this height."""
         return self.validators.proposer(self.parent.coinbase, round_)
 
-    def enter(self, round_: int) -> None:
+    def enter_round(self, round_: int) -> None:
         """Enter `round_` and reset the per-round state."""
         self.round = round_
         self.phase = Phase.PROPOSAL
         self.accepted = None
         self.justification = None
-        self.is_live = False
+        self.has_round_quorum = False
         self.requested.clear()
 
     def has_body(self, digest: Hash32) -> bool:
         """Return whether this node has the whole block, and not only its header."""
         return digest in self.valid or digest in self.obtained
 
-    def remember(self, block: BlockReference) -> None:
+    def remember_block(self, block: BlockReference) -> None:
         """Remember a proposed block. Above MAX_KNOWN_BLOCKS, evict the oldest block
         other than the prepared block and the current round's proposal.
         """
@@ -424,21 +431,21 @@ class Relay:
         """Maps each validator to the peers that have no direct connection to that
         validator.
         """
-        self._newest: dict[Address, tuple[int, int]] = {}
-        self._counts: dict[Address, int] = {}
+        self._latest_relayed: dict[Address, tuple[int, int]] = {}
+        self._relay_counts: dict[Address, int] = {}
 
     def begin_height(self) -> None:
         """Forget which messages were relayed at the previous height."""
-        self._newest.clear()
-        self._counts.clear()
+        self._latest_relayed.clear()
+        self._relay_counts.clear()
 
     def begin_interval(self) -> None:
         """Start a new retransmission interval, in which up to RELAY_QUOTA messages of
         each validator may be relayed.
         """
-        self._counts.clear()
+        self._relay_counts.clear()
 
-    def peers_for(self, source: Address | None, message: Message) -> list[Address]:
+    def relay_targets(self, source: Address | None, message: Message) -> list[Address]:
         """Return the peers to which `message` should be relayed. The message came from
         the peer `source`, which is left out.
 
@@ -449,12 +456,15 @@ class Relay:
         peers = self.routes.get(author)
         if not peers:
             return []
-        place = payload.round, ORDER.index(payload.code)
-        count = self._counts.get(author, 0)
-        if place <= self._newest.get(author, (-1, 0)) or count >= RELAY_QUOTA:
+        progress = payload.round, ORDER.index(payload.code)
+        count = self._relay_counts.get(author, 0)
+        if (
+            progress <= self._latest_relayed.get(author, (-1, 0))
+            or count >= RELAY_QUOTA
+        ):
             return []
-        self._newest[author] = place
-        self._counts[author] = count + 1
+        self._latest_relayed[author] = progress
+        self._relay_counts[author] = count + 1
         return [peer for peer in peers if peer != source]
 
 
@@ -471,7 +481,7 @@ class Outbox:
         """When each timer that is set expires, in monotonic milliseconds."""
         self._effects: list[Effect] = []
 
-    def take(self) -> list[Effect]:
+    def drain(self) -> list[Effect]:
         """Return the collected effects in order, and clear the list."""
         effects, self._effects = self._effects, []
         return effects
@@ -488,11 +498,11 @@ class Outbox:
         """
         if not state.active:
             return
-        permit = self.guard.permit(draft.payload)
-        if permit is Permit.NEVER:
+        permit = self.guard.check_payload(draft.payload)
+        if permit is SigningDecision.NEVER:
             return
-        if permit is Permit.NEW:
-            record = self.guard.note(draft.payload, state.prepared)
+        if permit is SigningDecision.NEW:
+            record = self.guard.record_payload(draft.payload, state.prepared)
             self.emit(PersistSafetyRecord(record))
         self.emit(SignAndBroadcast(draft))
 
@@ -506,7 +516,7 @@ class Outbox:
         deadline_ms = self.deadlines[kind]
         self.emit(SetTimer(kind, deadline_ms, state.height, state.round))
 
-    def hasten(self, kind: TimerKind, wait_ms: int, state: HeightState) -> None:
+    def shorten_timer(self, kind: TimerKind, wait_ms: int, state: HeightState) -> None:
         """Shorten a running timer so that it fires within `wait_ms`."""
         if self.deadlines.get(kind, 0) > self.now_ms + wait_ms:
             self.set_timer(kind, wait_ms, state)

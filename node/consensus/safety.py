@@ -86,11 +86,15 @@ class SafetyState:
         That certificate is not always the last one in the log, because logs written by
         earlier releases may list certificates out of round order.
         """
-        held = [r.prepared for r in reversed(self.records) if r.height == self.height]
-        return max(filter(None, held), key=lambda found: found.round, default=None)
+        certificates = [
+            r.prepared for r in reversed(self.records) if r.height == self.height
+        ]
+        return max(
+            filter(None, certificates), key=lambda found: found.round, default=None
+        )
 
 
-class Permit(Enum):
+class SigningDecision(Enum):
     """The decision whether a payload may be signed."""
 
     NEW = "new"  # The message may be signed once it has been logged to disk.
@@ -112,12 +116,12 @@ class SigningGuard:
         newest = [r for r in safety.records if r.height == self.height]
         self.round = max((record.round for record in newest), default=0)
         self._payloads = {
-            record.code: _payload_of(record)
+            record.code: _payload_from_record(record)
             for record in newest
             if record.round == self.round
         }
 
-    def refusal(self, height: int) -> str:
+    def refusal_reason(self, height: int) -> str:
         """Return why signing is forbidden at `height`, or "" if it is allowed."""
         if not self._can_sign:
             return "the safety log is missing or foreign: run `chandlery recover`"
@@ -130,30 +134,34 @@ class SigningGuard:
             return f"the safety log is at height {self.height} already"
         return ""
 
-    def forbid(self, height: int) -> bool:
+    def forbid_signing(self, height: int) -> bool:
         """Forbid signing up to and including `height`. Return False if an existing ban
         already covers that height.
         """
-        news = height > self._sign_above
+        is_higher = height > self._sign_above
         self._sign_above = max(self._sign_above, height)
-        return news
+        return is_higher
 
-    def permit(self, payload: Payload) -> Permit:
+    def check_payload(self, payload: Payload) -> SigningDecision:
         """Decide whether `payload` may be signed, given the earlier signatures."""
-        if self.refusal(payload.height):
-            return Permit.NEVER
+        if self.refusal_reason(payload.height):
+            return SigningDecision.NEVER
         if payload.height > self.height or payload.round > self.round:
-            return Permit.NEW
+            return SigningDecision.NEW
         if payload.round < self.round:
-            return Permit.NEVER
+            return SigningDecision.NEVER
         if payload.code in self._payloads:
-            same = self._payloads[payload.code] == payload
-            return Permit.AGAIN if same else Permit.NEVER
+            is_same_payload = self._payloads[payload.code] == payload
+            return SigningDecision.AGAIN if is_same_payload else SigningDecision.NEVER
         newest = max((ORDER.index(code) for code in self._payloads), default=-1)
         later = ORDER.index(payload.code) > newest
-        return Permit.NEW if later and self._is_consistent(payload) else Permit.NEVER
+        return (
+            SigningDecision.NEW
+            if later and self._is_consistent(payload)
+            else SigningDecision.NEVER
+        )
 
-    def note(
+    def record_payload(
         self, payload: Payload, prepared: PreparedCertificate | None
     ) -> SafetyRecord:
         """Register a new payload, and return the record to persist before signing."""
@@ -182,14 +190,14 @@ class SigningGuard:
 
     def may_propose(self, height: int, round_: int) -> bool:
         """Return whether a PROPOSAL for a new block may be signed in this round."""
-        if self.refusal(height) or height < self.height:
+        if self.refusal_reason(height) or height < self.height:
             return False
         if height > self.height or round_ > self.round:
             return True
         blocking = [c for c in self._payloads if c is not MessageCode.ROUND_CHANGE]
         return round_ == self.round and not blocking
 
-    def lacks(self, payload: Payload) -> bool:
+    def is_missing_from_log(self, payload: Payload) -> bool:
         """Return whether the local log of signed messages is missing `payload`.
 
         `payload` must come from a message with this node's signature. Only the latest
@@ -197,12 +205,15 @@ class SigningGuard:
         """
         if not self._can_sign:
             return False
-        mine, theirs = (self.height, self.round), (payload.height, payload.round)
-        if mine != theirs:
-            return theirs > mine
+        own_position, other_position = (
+            (self.height, self.round),
+            (payload.height, payload.round),
+        )
+        if own_position != other_position:
+            return other_position > own_position
         return self._payloads.get(payload.code) != payload
 
-    def drafts(self) -> Iterator[Draft]:
+    def latest_round_drafts(self) -> Iterator[Draft]:
         """Yield the messages that this validator signed in its latest round, so that
         they can be sent again after a restart.
 
@@ -229,18 +240,18 @@ class SigningGuard:
         return all(other.digest == payload.digest for other in others)
 
 
-def _payload_of(record: SafetyRecord) -> Payload:
+def _payload_from_record(record: SafetyRecord) -> Payload:
     """Rebuild the payload that a safety record describes."""
-    place = (record.height, record.round)
+    height_round = (record.height, record.round)
     if record.code is MessageCode.ROUND_CHANGE:
-        held = record.prepared
-        if held is None:
-            return RoundChange(*place)
-        return RoundChange(*place, held.round, held.digest)
+        prepared = record.prepared
+        if prepared is None:
+            return RoundChange(*height_round)
+        return RoundChange(*height_round, prepared.round, prepared.digest)
     if record.digest is None:
         raise ValueError(f"a safety record of {record.code.name} without a digest")
     if record.code is MessageCode.PROPOSAL:
-        return Proposal(*place, record.digest)
+        return Proposal(*height_round, record.digest)
     if record.code is MessageCode.PREPARE:
-        return Prepare(*place, record.digest)
-    return Commit(*place, record.digest)
+        return Prepare(*height_round, record.digest)
+    return Commit(*height_round, record.digest)

@@ -24,7 +24,7 @@ MAX_MISSED_TURNS = 3
 """Maximum number of times that the timeout for a PROPOSAL is halved. It is halved once
 for each turn that the proposer has recently missed.
 """
-PROMPT_MARGIN_MS = 25
+OFFLINE_PROPOSER_MARGIN_MS = 25
 """Safety margin in the timeout for a PROPOSAL from a validator that seems to be
 offline. The timeout is this margin plus 1.5 times the longest observed wait for a
 PROPOSAL.
@@ -33,7 +33,7 @@ MAX_HALVINGS = 4
 """Maximum number of times that a new block's gas, size and build time limits are
 halved. The smallest limits are therefore a sixteenth of the normal ones.
 """
-ALIVE_TIMEOUTS = 2
+LIVENESS_TIMEOUTS = 2
 """A validator is considered live for this number of round timeouts after its last
 message.
 """
@@ -72,7 +72,9 @@ class EngineConfig:
     """
 
     @classmethod
-    def of(cls, own: Address | None, consensus: ConsensusConfig) -> "EngineConfig":
+    def from_consensus(
+        cls, own: Address | None, consensus: ConsensusConfig
+    ) -> "EngineConfig":
         """Return the engine settings for a chain's consensus configuration."""
         return cls(
             own=own,
@@ -86,7 +88,7 @@ class EngineConfig:
     @classmethod
     # The result is cached because this method is called at every height.
     @lru_cache(16)
-    def following_need(
+    def for_on_demand_blocks(
         cls, own: Address | None, consensus: ConsensusConfig
     ) -> "EngineConfig":
         """Return the engine settings for a chain, adjusted for on-demand block
@@ -96,8 +98,8 @@ class EngineConfig:
         transactions are pending and the minimum block interval has passed. Batching is
         left to `node.driver.pacing`, which delays telling the engine.
         """
-        config = cls.of(own, consensus)
-        if not follows_need(consensus):
+        config = cls.from_consensus(own, consensus)
+        if not is_on_demand(consensus):
             return config
         if not consensus.gathering_ms:
             return replace(config, proposal_floor_ms=PROPOSAL_FLOOR_MS)
@@ -120,13 +122,13 @@ class EngineConfig:
 
         Once the PROPOSAL arrives, the round timer restarts with the full timeout.
         """
-        gathered_ms = self.gathering_ms + self.min_block_interval_ms
-        floor_ms = max(self.proposal_floor_ms, gathered_ms)
+        linger_ms = self.gathering_ms + self.min_block_interval_ms
+        floor_ms = max(self.proposal_floor_ms, linger_ms)
         full_ms = self.timeout_ms(patience)
         short_ms = full_ms >> min(missed_turns, MAX_MISSED_TURNS)
         return min(full_ms, max(short_ms, floor_ms))
 
-    def patience_after(self, needed_ms: int) -> int:
+    def backoff_exponent_after(self, needed_ms: int) -> int:
         """Return how many times to double the round timeouts after a slow block.
 
         `needed_ms` is the time that the last block took from its PROPOSAL to finality.
@@ -144,17 +146,17 @@ class EngineConfig:
         return self.round_timeout_ms * self.round_timeout_cap_factor
 
     @property
-    def resend_ms(self) -> int:
+    def resend_interval_ms(self) -> int:
         """The interval between retransmissions of a stalled round's messages."""
         return max(1, self.round_timeout_ms // RESENDS_PER_TIMEOUT)
 
     @property
-    def alive_ms(self) -> int:
+    def liveness_window_ms(self) -> int:
         """The time for which a validator is considered live after its last message."""
-        return self.round_timeout_ms * ALIVE_TIMEOUTS
+        return self.round_timeout_ms * LIVENESS_TIMEOUTS
 
 
-def follows_need(consensus: ConsensusConfig) -> bool:
+def is_on_demand(consensus: ConsensusConfig) -> bool:
     """Return whether the chain produces blocks on demand, without a fixed delay after
     the first transaction.
     """
@@ -196,14 +198,14 @@ class ProposerTimeouts:
     """
 
     def __init__(self) -> None:
-        self._took_ms: dict[Address, int] = {}
+        self._proposal_delays_ms: dict[Address, int] = {}
         """The delay from the start of round 0 to the PROPOSAL, by proposer."""
-        self._signed_at: dict[Address, int] = {}
+        self._last_signed_height: dict[Address, int] = {}
         """The latest height at which each validator signed a message."""
-        self._passed: dict[Address, int] = {}
+        self._last_missed_height: dict[Address, int] = {}
         """The latest height at which each validator missed its turn to propose a block.
         """
-        self._ignored: dict[Address, int] = {}
+        self._missed_while_live: dict[Address, int] = {}
         """For each validator, how many times in a row it failed to propose a block
         despite being online.
         """
@@ -212,33 +214,44 @@ class ProposerTimeouts:
         """Record that the validator `author` signed a message at `height`. Votes that
         arrived too late to be counted are recorded too.
         """
-        self._signed_at[author] = max(height, self._signed_at.get(author, 0))
+        self._last_signed_height[author] = max(
+            height, self._last_signed_height.get(author, 0)
+        )
 
-    def on_taken(self, proposer: Address, took_ms: int | None) -> None:
+    def on_turn_completed(self, proposer: Address, took_ms: int | None) -> None:
         """Record that the round 0 block of `proposer` became final.
 
         `took_ms` is the time from the start of round 0 on this node to the arrival of
         the PROPOSAL. It is None if the PROPOSAL arrived before the round started here.
         """
-        self._ignored.pop(proposer, None)
+        self._missed_while_live.pop(proposer, None)
         if took_ms is not None:
-            least_ms = self._took_ms.get(proposer, 0) * 7 // 8
-            self._took_ms[proposer] = max(least_ms, took_ms)
+            floor_ms = self._proposal_delays_ms.get(proposer, 0) * 7 // 8
+            self._proposal_delays_ms[proposer] = max(floor_ms, took_ms)
 
-    def on_passed(self, proposer: Address, height: int) -> None:
+    def on_turn_missed(self, proposer: Address, height: int) -> None:
         """Record that `proposer` missed its turn at `height`."""
-        self._passed[proposer] = height
-        self._took_ms[proposer] = self._took_ms.get(proposer, 0) // 2
-        if self._signed_at.get(proposer, 0) >= height:
-            self._ignored[proposer] = self._ignored.get(proposer, 0) + 1
+        self._last_missed_height[proposer] = height
+        self._proposal_delays_ms[proposer] = (
+            self._proposal_delays_ms.get(proposer, 0) // 2
+        )
+        if self._last_signed_height.get(proposer, 0) >= height:
+            self._missed_while_live[proposer] = (
+                self._missed_while_live.get(proposer, 0) + 1
+            )
 
-    def keep(self, validators: ValidatorSet) -> None:
+    def retain_validators(self, validators: ValidatorSet) -> None:
         """Forget every address that is not in `validators`."""
-        for known in (self._took_ms, self._signed_at, self._passed, self._ignored):
-            for address in [a for a in known if a not in validators.members]:
-                del known[address]
+        for table in (
+            self._proposal_delays_ms,
+            self._last_signed_height,
+            self._last_missed_height,
+            self._missed_while_live,
+        ):
+            for address in [a for a in table if a not in validators.members]:
+                del table[address]
 
-    def wait_ms(
+    def proposal_wait_ms(
         self, config: EngineConfig, proposer: Address, missed: int, patience: int
     ) -> int:
         """Return how many milliseconds to wait for the PROPOSAL of `proposer` in round
@@ -247,15 +260,17 @@ class ProposerTimeouts:
         `missed` is the number of turns in a row that this proposer has recently missed.
         """
         full_ms = config.proposal_timeout_ms(0, patience)
-        longest_ms = max(self._took_ms.values(), default=0)
-        prompt_ms = min(full_ms, 3 * longest_ms // 2 + PROMPT_MARGIN_MS)
+        longest_ms = max(self._proposal_delays_ms.values(), default=0)
+        shortened_ms = min(full_ms, 3 * longest_ms // 2 + OFFLINE_PROPOSER_MARGIN_MS)
         if not missed:
             return full_ms
-        if self._signed_at.get(proposer, 0) > self._passed.get(proposer, 0):
-            missed = self._ignored.get(proposer, 0)
+        if self._last_signed_height.get(proposer, 0) > self._last_missed_height.get(
+            proposer, 0
+        ):
+            missed = self._missed_while_live.get(proposer, 0)
         elif longest_ms:
-            return prompt_ms
-        return max(prompt_ms, config.proposal_timeout_ms(missed, patience))
+            return shortened_ms
+        return max(shortened_ms, config.proposal_timeout_ms(missed, patience))
 
 
 def block_halvings(round_: int, missed: int) -> int:

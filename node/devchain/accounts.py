@@ -14,20 +14,20 @@ from chandlery.common.ethereum import secp256k1
 from chandlery.node.primitives.secp256k1 import ORDER, PrivateKey
 from chandlery.node.primitives.types import Address
 
-MNEMONIC = "test test test test test test test test test test test junk"
+DEFAULT_MNEMONIC = "test test test test test test test test test test test junk"
 BALANCE_WEI = 10_000 * 10**18
-ACCOUNTS = 10
+DEFAULT_ACCOUNT_COUNT = 10
 SEED_ROUNDS = 2_048
 HARDENED = 1 << 31
-PATH = (HARDENED + 44, HARDENED + 60, HARDENED, 0)
+DERIVATION_PATH = (HARDENED + 44, HARDENED + 60, HARDENED, 0)
 
 
 @dataclass(frozen=True, slots=True, repr=False)
-class _Node:
+class _ExtendedKey:
     secret: bytes
     chain_code: bytes
 
-    def child(self, index: int) -> "_Node":
+    def child(self, index: int) -> "_ExtendedKey":
         """Derive the child private key at `index` (CKDpriv in BIP-32)."""
         is_hardened = index >= HARDENED
         if is_hardened:
@@ -36,17 +36,19 @@ class _Node:
             data = secp256k1.public_key(self.secret, compressed=True)
         mixed = hmac.digest(self.chain_code, data + index.to_bytes(4, "big"), "sha512")
         number = int.from_bytes(mixed[:32], "big") + int.from_bytes(self.secret, "big")
-        return _Node((number % ORDER).to_bytes(32, "big"), mixed[32:])
+        return _ExtendedKey((number % ORDER).to_bytes(32, "big"), mixed[32:])
 
 
 def derive_accounts(
-    mnemonic: str = MNEMONIC, count: int = ACCOUNTS, path: tuple[int, ...] = PATH
+    mnemonic: str = DEFAULT_MNEMONIC,
+    count: int = DEFAULT_ACCOUNT_COUNT,
+    path: tuple[int, ...] = DERIVATION_PATH,
 ) -> list[PrivateKey]:
     """Return the first `count` keys of a mnemonic, as wallets derive them."""
-    words = unicodedata.normalize("NFKD", mnemonic).encode()
-    seed = hashlib.pbkdf2_hmac("sha512", words, b"mnemonic", SEED_ROUNDS)
+    mnemonic_bytes = unicodedata.normalize("NFKD", mnemonic).encode()
+    seed = hashlib.pbkdf2_hmac("sha512", mnemonic_bytes, b"mnemonic", SEED_ROUNDS)
     master = hmac.digest(b"Bitcoin seed", seed, "sha512")
-    node = _Node(master[:32], master[32:])
+    node = _ExtendedKey(master[:32], master[32:])
     for index in path:
         node = node.child(index)
     return [PrivateKey(node.child(index).secret) for index in range(count)]
@@ -58,15 +60,17 @@ def parse_path(text: str) -> tuple[int, ...]:
     An empty string selects that default path. Raises ValueError.
     """
     if not text:
-        return PATH
+        return DERIVATION_PATH
     root, *parts = text.strip().removesuffix("{}").rstrip("/").split("/")
-    found = [re.fullmatch(r"([0-9]{1,10})(['hH]?)", part) for part in parts]
-    steps = [(int(m[1]), bool(m[2])) for m in found if m and int(m[1]) < HARDENED]
+    matches = [re.fullmatch(r"([0-9]{1,10})(['hH]?)", part) for part in parts]
+    steps = [(int(m[1]), bool(m[2])) for m in matches if m and int(m[1]) < HARDENED]
     if root != "m" or len(steps) != len(parts):
         raise ValueError("a derivation path has the form m/44'/60'/0'/0")
     return tuple(index + HARDENED * is_hardened for index, is_hardened in steps)
 
 
-def balances_of(keys: list[PrivateKey], wei: int = BALANCE_WEI) -> dict[Address, int]:
+def initial_balances(
+    keys: list[PrivateKey], wei: int = BALANCE_WEI
+) -> dict[Address, int]:
     """Return a mapping that gives each key's address a balance of `wei`."""
     return {key.address: wei for key in keys}

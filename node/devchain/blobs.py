@@ -12,30 +12,30 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from chandlery.common.ethereum import rlp
-from chandlery.common.installed import how_to_get
+from chandlery.common.installed import install_hint
 from chandlery.node.chain.transaction import BLOB, FIELD_COUNTS, decode_transaction
 from chandlery.node.execution.executor import ErrorKind, TxError
 from chandlery.node.execution.validation import BLOB_VERSION
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Hash32
-from chandlery.node.rpc.call_arguments import HASHES
+from chandlery.node.rpc.call_arguments import BLOB_HASHES_FIELD
 from chandlery.node.rpc.errors import invalid_params
 from chandlery.node.rpc.params import parse_data
 
 BLOB_BYTES = 131_072
 POINT_BYTES = 48
-CELLS = 128
+CELLS_PER_BLOB = 128
 MAX_BLOBS = 32
 """Maximum number of blobs in one JSON-RPC request.
 
 The limit is higher than the number of blobs that fit in a block. It serves to reject
 oversized requests before their proofs are verified, which is slow.
 """
-PREFIX = bytes((BLOB,))
-PARTS = 3
-VERSION = b"\x01"
+BLOB_TYPE_PREFIX = bytes((BLOB,))
+SIDECAR_FIELD_COUNT = 3
+SIDECAR_VERSION = b"\x01"
 """The sidecar version byte, which marks blobs with cell proofs (EIP-7594)."""
-LIST = 0xC0
+MIN_RLP_LIST_PREFIX = 0xC0
 """An RLP item is a list if its first byte is at least this value."""
 
 
@@ -45,7 +45,7 @@ class BlobsRefused(ValueError):
 
 def has_blobs(raw: bytes) -> bool:
     """Return whether `raw` is a blob transaction (type 3)."""
-    return raw.startswith(PREFIX)
+    return raw.startswith(BLOB_TYPE_PREFIX)
 
 
 def without_blobs(raw: bytes) -> bytes | TxError:
@@ -55,20 +55,20 @@ def without_blobs(raw: bytes) -> bytes | TxError:
     """
     try:
         signed, *rest = rlp.split_list(raw[1:], FIELD_COUNTS[BLOB])
-        if signed[0] < LIST:
+        if signed[0] < MIN_RLP_LIST_PREFIX:
             raise BlobsRefused("blob transaction without its blobs")
-        if len(rest) == PARTS + 1 and rest[0] == VERSION:
+        if len(rest) == SIDECAR_FIELD_COUNT + 1 and rest[0] == SIDECAR_VERSION:
             del rest[0]
-        if len(rest) != PARTS:
+        if len(rest) != SIDECAR_FIELD_COUNT:
             raise rlp.RlpError("expected blobs, commitments and proofs")
         parts = (rlp.to_list(rlp.decode(each)) for each in rest)
         sidecar = Sidecar(*(list(map(rlp.to_bytes, each)) for each in parts))
-        sidecar.check(decode_transaction(PREFIX + signed).blob_hashes)
+        sidecar.check(decode_transaction(BLOB_TYPE_PREFIX + signed).blob_hashes)
     except rlp.RlpError as error:
         return TxError(keccak256(raw), ErrorKind.MALFORMED, f"not decodable: {error}")
     except BlobsRefused as error:
         return TxError(keccak256(raw), ErrorKind.BLOBS, str(error))
-    return PREFIX + signed
+    return BLOB_TYPE_PREFIX + signed
 
 
 class Sidecar(NamedTuple):
@@ -79,33 +79,34 @@ class Sidecar(NamedTuple):
     proofs: Sequence[bytes]
 
     @classmethod
-    def of_request(cls, request: Mapping[str, Any]) -> "Sidecar":
+    def from_request(cls, request: Mapping[str, Any]) -> "Sidecar":
         """Parse the sidecar of an `eth_sendTransaction` request. Raises RpcError.
 
         Commitments and proofs are computed if the request omits them, as viem does.
         """
         blobs, commitments, proofs = (
-            _datas(request, name) for name in ("blobs", "commitments", "proofs")
+            _parse_data_list(request, name)
+            for name in ("blobs", "commitments", "proofs")
         )
-        proofs = proofs or _datas(request, "cellProofs")
+        proofs = proofs or _parse_data_list(request, "cellProofs")
         try:
             if not commitments and not proofs:
-                sidecar = cls.of_blobs(blobs)
+                sidecar = cls.from_blobs(blobs)
             else:
                 sidecar = cls(blobs, commitments, proofs)
                 sidecar.check(sidecar.hashes)
         except BlobsRefused as error:
             raise invalid_params(str(error)) from None
-        named = _datas(request, HASHES)
-        if named and named != list(sidecar.hashes):
+        listed_hashes = _parse_data_list(request, BLOB_HASHES_FIELD)
+        if listed_hashes and listed_hashes != list(sidecar.hashes):
             raise invalid_params("blobVersionedHashes do not match the blobs")
         return sidecar
 
     @classmethod
-    def of_blobs(cls, blobs: Sequence[bytes]) -> "Sidecar":
+    def from_blobs(cls, blobs: Sequence[bytes]) -> "Sidecar":
         """Compute the commitments and proofs of `blobs`. Raises BlobsRefused."""
         _check_sizes("blob", blobs, BLOB_BYTES)
-        ckzg, setup = _library()
+        ckzg, setup = _load_kzg()
         try:
             commitments = [ckzg.blob_to_kzg_commitment(blob, setup) for blob in blobs]
             pairs = zip(blobs, commitments, strict=True)
@@ -130,66 +131,70 @@ class Sidecar(NamedTuple):
                 f"{count} blobs and {len(self.commitments)} commitments for "
                 f"{len(hashes)} blob hashes"
             )
-        if len(self.proofs) not in (count, CELLS * count):
+        if len(self.proofs) not in (count, CELLS_PER_BLOB * count):
             raise BlobsRefused(f"{len(self.proofs)} proofs for {count} blobs")
         if self.hashes != tuple(hashes):
             raise BlobsRefused("a blob hash does not match its commitment")
         _check_sizes("blob", self.blobs, BLOB_BYTES)
         _check_sizes("commitment", self.commitments, POINT_BYTES)
         _check_sizes("proof", self.proofs, POINT_BYTES)
-        if not self._is_proven():
+        if not self._has_valid_proofs():
             raise BlobsRefused(
                 "invalid KZG proof: a blob does not match its commitment"
             )
 
-    def _is_proven(self) -> bool:
-        ckzg, setup = _library()
+    def _has_valid_proofs(self) -> bool:
+        ckzg, setup = _load_kzg()
         blobs, commitments, proofs = self
         try:
             if len(proofs) == len(blobs):
                 joined = (b"".join(each) for each in (blobs, commitments, proofs))
                 return bool(ckzg.verify_blob_kzg_proof_batch(*joined, setup))
             cells = [cell for blob in blobs for cell in ckzg.compute_cells(blob, setup)]
-            owners = [each for each in commitments for _ in range(CELLS)]
-            places = list(range(CELLS)) * len(blobs)
+            owners = [each for each in commitments for _ in range(CELLS_PER_BLOB)]
+            cell_indexes = list(range(CELLS_PER_BLOB)) * len(blobs)
             return bool(
-                ckzg.verify_cell_kzg_proof_batch(owners, places, cells, proofs, setup)
+                ckzg.verify_cell_kzg_proof_batch(
+                    owners, cell_indexes, cells, proofs, setup
+                )
             )
         except (ValueError, RuntimeError) as error:
             raise BlobsRefused(f"invalid KZG proof: {error}") from None
 
-    def sent_with(self, signed: bytes) -> bytes:
+    def network_encoding(self, signed: bytes) -> bytes:
         """Return the network encoding of a signed transaction with this sidecar."""
         lists = (rlp.encode(list(each)) for each in self)
-        version = () if len(self.proofs) == len(self.blobs) else (VERSION,)
-        return PREFIX + rlp.encode_list((signed[1:], *version, *lists))
+        version = () if len(self.proofs) == len(self.blobs) else (SIDECAR_VERSION,)
+        return BLOB_TYPE_PREFIX + rlp.encode_list((signed[1:], *version, *lists))
 
 
-def _datas(request: Mapping[str, Any], name: str) -> list[bytes]:
-    given = request.get(name) or []
-    if not isinstance(given, list):
+def _parse_data_list(request: Mapping[str, Any], name: str) -> list[bytes]:
+    values = request.get(name) or []
+    if not isinstance(values, list):
         raise invalid_params(f"invalid {name}: expected a list")
-    return [parse_data(each, name) for each in given]
+    return [parse_data(each, name) for each in values]
 
 
-def _check_sizes(what: str, parts: Sequence[bytes], size: int) -> None:
-    if len(parts) > MAX_BLOBS * CELLS or (what == "blob" and len(parts) > MAX_BLOBS):
+def _check_sizes(label: str, parts: Sequence[bytes], size: int) -> None:
+    if len(parts) > MAX_BLOBS * CELLS_PER_BLOB or (
+        label == "blob" and len(parts) > MAX_BLOBS
+    ):
         raise BlobsRefused(
-            f"{len(parts)} {what}s: at most {MAX_BLOBS} blobs are accepted"
+            f"{len(parts)} {label}s: at most {MAX_BLOBS} blobs are accepted"
         )
-    for at, part in enumerate(parts):
+    for index, part in enumerate(parts):
         if len(part) != size:
-            raise BlobsRefused(f"{what} {at} has {len(part)} bytes, not {size}")
+            raise BlobsRefused(f"{label} {index} has {len(part)} bytes, not {size}")
 
 
 @cache
-def _library() -> tuple[Any, Any]:
+def _load_kzg() -> tuple[Any, Any]:
     """Return the ckzg module and the trusted setup that eth-account ships."""
     try:
         import ckzg
         from eth_account.typed_transactions.base import TRUSTED_SETUP
     except ImportError as error:
         raise BlobsRefused(
-            f"blobs cannot be checked without ckzg ({error}): {how_to_get('ckzg')}"
+            f"blobs cannot be checked without ckzg ({error}): {install_hint('ckzg')}"
         ) from None
     return ckzg, ckzg.load_trusted_setup(TRUSTED_SETUP, 0)

@@ -20,7 +20,7 @@ from chandlery.node.txpool.queues import Selection
 BLOB_BASE_COST = 2**13
 """The reserve price of one blob, in units of execution gas (EIP-7918)."""
 
-Step = tuple[str, Any]
+ChainStep = tuple[str, Any]
 """One recorded change to a dev chain, as a (kind, content) pair:
 
     "block"      the mined Block
@@ -33,7 +33,7 @@ Step = tuple[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Sealed(BlockAndReceipts):
+class SealedBlock(BlockAndReceipts):
     """A mined block with its transaction hashes and senders.
 
     `mark` is the id of the executor's state snapshot from just before the block.
@@ -48,112 +48,116 @@ class Sealed(BlockAndReceipts):
     """
 
     @classmethod
-    def of(
+    def from_executed(
         cls,
         executor: DevExecutor,
         block: Block,
         receipts: tuple[bytes, ...],
         mark: int,
-    ) -> "Sealed":
+    ) -> "SealedBlock":
         """Create the record of an executed block.
 
         `mark` is the id of the executor's state snapshot from just before the block.
         """
-        infos = executor.recover(block.transactions)
+        infos = executor.recover_senders(block.transactions)
         hashes = tuple(info.hash for info in infos)
         senders = tuple(at.sender for at in infos if not isinstance(at, TxError))
         return cls(block, receipts, hashes, senders, mark)
 
 
-class MinedBlocks(list[Sealed]):
+class MinedBlocks(list[SealedBlock]):
     """All blocks of a dev chain, indexed by height, block hash and transaction hash.
 
     The first block is the genesis or the forked block. Change the list only through
-    `add` and `cut`. For a long series of empty blocks (`SkippedBlocks`), the list
-    stores only the last block. The methods `at` and `number_of` still find every block
-    of such a series.
+    `add` and `truncate`. For a long series of empty blocks (`SkippedBlocks`), the list
+    stores only the last block. The methods `at` and `block_number_by_hash` still find
+    every block of such a series.
     """
 
-    def __init__(self, first: Iterable[Sealed]) -> None:
+    def __init__(self, first: Iterable[SealedBlock]) -> None:
         super().__init__()
         self.first = 0
         """The height of the first block."""
         self._numbers: dict[Hash32, int] = {}
-        self._places: dict[Hash32, tuple[int, int]] = {}
-        self._runs: list[SkippedBlocks] = []
+        self._transaction_locations: dict[Hash32, tuple[int, int]] = {}
+        self._skipped_ranges: list[SkippedBlocks] = []
         for sealed in first:
             self.first = self.first if self else sealed.block.header.number
             self.add(sealed)
 
-    def number_of(self, digest: Hash32) -> int | None:
+    def block_number_by_hash(self, digest: Hash32) -> int | None:
         """Return the height of the block with this hash, or None."""
         number = self._numbers.get(digest)
-        run = self.run_of(digest) if number is None else None
-        return number if run is None else run.number_of(digest)
+        run = self.skipped_range_containing(digest) if number is None else None
+        return number if run is None else run.block_number_by_hash(digest)
 
-    def run_of(self, digest: Hash32) -> SkippedBlocks | None:
+    def skipped_range_containing(self, digest: Hash32) -> SkippedBlocks | None:
         """Find the series of skipped empty blocks that contains the block `digest`.
 
         Return None if no series contains the block. Also return None for the last block
         of a series.
         """
-        runs = (run for run in self._runs if run.number_of(digest) is not None)
+        runs = (
+            run
+            for run in self._skipped_ranges
+            if run.block_number_by_hash(digest) is not None
+        )
         return next(runs, None)
 
-    def at(self, height: int) -> Sealed | None:
+    def block_at(self, height: int) -> SealedBlock | None:
         """Return the block at `height`, or None if there is none."""
         position = height - self.first
-        if self._runs and position > 0:
+        if self._skipped_ranges and position > 0:
             position = bisect_left(self, height, key=_height)
         if not 0 <= position < len(self):
             return None
-        found = self[position]
-        if found.skipped is None or found.header.number == height:
-            return found
-        return replace(found, block=Block(found.skipped.header(height), ()))
+        block = self[position]
+        if block.skipped is None or block.header.number == height:
+            return block
+        return replace(block, block=Block(block.skipped.header(height), ()))
 
-    def above(self, height: int) -> list[Sealed]:
+    def blocks_above(self, height: int) -> list[SealedBlock]:
         """Return the stored blocks above `height`."""
         return self[bisect_right(self, height, key=_height) :]
 
-    def between(self, first: int, last: int) -> list[Sealed]:
+    def blocks_between(self, first: int, last: int) -> list[SealedBlock]:
         """Return the stored blocks from `first` to `last`, inclusive."""
         start = bisect_left(self, first, key=_height)
         return self[start : bisect_right(self, last, key=_height)]
 
-    def locate(self, transaction: Hash32) -> tuple[int, int] | None:
+    def locate_transaction(self, transaction: Hash32) -> tuple[int, int] | None:
         """Return a mined transaction's block number and index, or None."""
-        return self._places.get(transaction)
+        return self._transaction_locations.get(transaction)
 
-    def add(self, sealed: Sealed) -> None:
+    def add(self, sealed: SealedBlock) -> None:
         """Append the next block."""
         number = sealed.header.number
         self.append(sealed)
         if sealed.skipped is not None:
-            self._runs.append(sealed.skipped)
+            self._skipped_ranges.append(sealed.skipped)
         self._numbers[sealed.block.digest] = number
         for position, transaction in enumerate(sealed.hashes):
-            self._places[transaction] = number, position
+            self._transaction_locations[transaction] = number, position
 
-    def cut(self, height: int) -> list[Sealed]:
+    def truncate(self, height: int) -> list[SealedBlock]:
         """Remove and return the blocks above `height`."""
-        gone = self.above(height)
-        del self[len(self) - len(gone) :]
-        for sealed in gone:
+        removed = self.blocks_above(height)
+        del self[len(self) - len(removed) :]
+        for sealed in removed:
             if sealed.skipped is not None:
-                self._runs.pop()
+                self._skipped_ranges.pop()
             del self._numbers[sealed.block.digest]
             for transaction in sealed.hashes:
-                self._places.pop(transaction, None)
-        return gone
+                self._transaction_locations.pop(transaction, None)
+        return removed
 
 
-def _height(sealed: Sealed) -> int:
+def _height(sealed: SealedBlock) -> int:
     return sealed.header.number
 
 
 @dataclass(frozen=True, slots=True)
-class Draft:
+class BlockDraft:
     """The inputs for building the next block, including the selected transactions.
 
     `mark` is the id of the state snapshot on which the block will be built.
@@ -169,12 +173,12 @@ class Draft:
     def block(self, built: BuiltBlock) -> Block:
         """Return the built block, without decoding its transactions again."""
         header, *_ = rlp.split_list(built.block)
-        raws = tuple(self.chosen.raws[position] for position in built.included)
-        return Block(Header.decode(header), raws)
+        raw_txs = tuple(self.chosen.raws[position] for position in built.included)
+        return Block(Header.decode(header), raw_txs)
 
 
 @dataclass(frozen=True, slots=True)
-class Environment:
+class BlockSettings:
     """The settings for future blocks, which cheat methods can change.
 
     The `next_*` fields apply only to the next block.
@@ -219,7 +223,7 @@ class DevRules(HeaderRules):
         From the Osaka hard fork on, the excess does not decrease while the blob fee is
         below the reserve price of EIP-7918.
         """
-        blobs = BlobRules.of(self.fork)
+        blobs = BlobRules.for_fork(self.fork)
         used, target = parent.blob_gas_used, blobs.target * GAS_PER_BLOB
         excess = parent.excess_blob_gas + used - target
         if excess < 0:
@@ -255,15 +259,15 @@ class ForkBase(NamedTuple):
     """
     sealed: MinedBlocks
     first: ChainPosition
-    first_environment: Environment
+    first_environment: BlockSettings
 
     @classmethod
-    def of(
+    def create(
         cls,
         genesis: Genesis,
         executor: DevExecutor,
         forked: Header | None = None,
-        replayed: Sealed | None = None,
+        replayed: SealedBlock | None = None,
     ) -> "ForkBase":
         """Create a ForkBase that starts at the `forked` block, or else at the genesis.
 
@@ -271,10 +275,10 @@ class ForkBase(NamedTuple):
         transactions up to the fork point.
         """
         block = Block(forked or genesis.header, ())
-        sealed = MinedBlocks([Sealed(block, (), (), (), executor.mark())])
+        sealed = MinedBlocks([SealedBlock(block, (), (), (), executor.mark())])
         if replayed is not None:
             sealed.add(replayed)
-        environment = Environment(
+        environment = BlockSettings(
             coinbase=genesis.validators.addresses[0],
             gas_limit=genesis.consensus.gas_limit,
             chain_id=genesis.chain_id,
@@ -284,7 +288,7 @@ class ForkBase(NamedTuple):
         return cls(genesis, executor, forked, sealed, first, environment)
 
 
-def numbered(genesis: Genesis, number: int) -> Genesis:
+def with_genesis_number(genesis: Genesis, number: int) -> Genesis:
     """Return a copy of `genesis` whose block has `number` instead of 0."""
     changed = replace(genesis)
     header = replace(genesis.header, number=number)

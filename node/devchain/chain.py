@@ -17,7 +17,7 @@ from importlib.metadata import version
 from typing import Any, Protocol, TypeVar, cast
 
 from chandlery.node.chain.block import Block, Header, HeaderRules
-from chandlery.node.chain.hardforks import ForkAt, Hardfork
+from chandlery.node.chain.hardforks import ForkActivation, Hardfork
 from chandlery.node.chain.transaction import TxInfo, decode_transaction
 from chandlery.node.chain.validators import (
     CommitCertificate,
@@ -28,21 +28,21 @@ from chandlery.node.chain.validators import (
 from chandlery.node.devchain.blobs import has_blobs, without_blobs
 from chandlery.node.devchain.blocks import (
     BLOB_BASE_COST,  # noqa: F401 - released under this module
+    BlockDraft,
+    BlockSettings,
     ChainPosition,
+    ChainStep,
     DevRules,
-    Draft,
-    Environment,
     ForkBase,
     MinedBlocks,  # noqa: F401
-    Sealed,
-    Step,
-    numbered,  # noqa: F401
+    SealedBlock,
+    with_genesis_number,  # noqa: F401
 )
 from chandlery.node.devchain.clock import DevClock
-from chandlery.node.devchain.skipped import VISIBLE_HASHES, SkippedBlocks
+from chandlery.node.devchain.skipped import BLOCKHASH_WINDOW, SkippedBlocks
 from chandlery.node.driver.heads import Topic
-from chandlery.node.driver.transactions import answers_of
-from chandlery.node.execution.dev import DevExecutor, RemoteFailed, is_marked
+from chandlery.node.driver.transactions import submit_results
+from chandlery.node.execution.dev import DevExecutor, RemoteFailed, is_impersonated
 from chandlery.node.execution.executor import (
     AccountOverride,
     BlockEnv,
@@ -56,12 +56,17 @@ from chandlery.node.execution.executor import (
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.rpc.chain import MAX_RUN_FIRST, Chain, Pending
+from chandlery.node.rpc.chain import MAX_PENDING_BEFORE_ESTIMATE, Chain, PendingBlock
 from chandlery.node.rpc.errors import server_error
 from chandlery.node.rpc.params import BlockId
 from chandlery.node.txpool.drops import RecentDrops
 from chandlery.node.txpool.pool import TxPool
-from chandlery.node.txpool.queues import Dropped, DropReason, Entry, PoolLimits
+from chandlery.node.txpool.queues import (
+    DroppedTransaction,
+    DropReason,
+    PoolEntry,
+    PoolLimits,
+)
 
 T = TypeVar("T")
 
@@ -76,9 +81,9 @@ DROPPED_MESSAGE = (
     "dropped: another transaction took its nonce, or the chain was reverted"
 )
 
-Answer = Hash32 | TxError
+SubmitResult = Hash32 | TxError
 """A submitted transaction's hash, or the reason why it is neither mined nor pending."""
-Waiter = asyncio.Future[list[Answer]]
+Waiter = asyncio.Future[list[SubmitResult]]
 MAX_MINED_BLOCKS = 10**10
 """Maximum number of blocks that one JSON-RPC request may mine."""
 MAX_EXECUTED_BLOCKS = 1_000
@@ -91,28 +96,28 @@ BUILD_TIME_MS = 120_000
 huge gas limit can run this long.
 """
 BUILD_BYTES = 7_000_000
-MAX_QUICK_GAS = {"pyevm": 300_000, "native": 3_000_000}
-MAX_QUICK_TRANSACTIONS = 8
-"""MAX_QUICK_GAS and MAX_QUICK_TRANSACTIONS are the size limits of a small block. A
+MAX_INLINE_GAS = {"pyevm": 300_000, "native": 3_000_000}
+MAX_INLINE_TRANSACTIONS = 8
+"""MAX_INLINE_GAS and MAX_INLINE_TRANSACTIONS are the size limits of a small block. A
 small block is built directly on the event loop instead of on a worker thread. Building
 one usually takes a few milliseconds, and 0.2 s at worst.
 """
-CLIENTS = {"hardhat": "HardhatNetwork"}
+COMPAT_CLIENT_NAMES = {"hardhat": "HardhatNetwork"}
 """The client name to report in `web3_clientVersion` when imitating another dev chain.
 The keys are values of the `compat` setting.
 """
-VALIDATOR = PrivateKey(keccak256(b"chandlery/dev validator"))
+VALIDATOR_KEY = PrivateKey(keccak256(b"chandlery/dev validator"))
 """The private key of the dev chain's only validator. Anyone can derive this key, so its
 signatures on blocks prove nothing.
 """
 
 
-class Fetching(Protocol):
+class InlineExecutor(Protocol):
     """The methods of `fork.FetchingExecutor` that run work without network I/O."""
 
-    def at_once(self, work: Callable[[], T]) -> tuple[T] | None: ...
+    def try_without_fetch(self, work: Callable[[], T]) -> tuple[T] | None: ...
 
-    def built_at_once(
+    def build_without_fetch(
         self, number: int, timestamp: int, build: Callable[[], BuiltBlock]
     ) -> BuiltBlock | None: ...
 
@@ -139,12 +144,12 @@ class MiningChain(Chain):
         self.clock = clock or DevClock()
         self.automine = automine
         self.compat = compat
-        own = f"chandlery/v{version('chandlery')}/dev/{base.executor.name}"
-        name = CLIENTS.get(compat, compat)
-        self.client_version = f"{name}/{own}" if compat else own
-        self.impersonates_at_first = False
+        client_version = f"chandlery/v{version('chandlery')}/dev/{base.executor.name}"
+        name = COMPAT_CLIENT_NAMES.get(compat, compat)
+        self.client_version = f"{name}/{client_version}" if compat else client_version
+        self.auto_impersonate_default = False
         self.on_refused = Topic[TxError]()
-        self.on_step = Topic[Step]()
+        self.on_step = Topic[ChainStep]()
         self.on_closing: list[Callable[[], None]] = []
         """Callbacks that `close` runs before it waits for the worker thread."""
         self.on_close: list[Callable[[], None]] = []
@@ -155,7 +160,7 @@ class MiningChain(Chain):
         """Whether to skip the worker thread, because the only client waits anyway. A
         fork still uses the thread, as it may wait for the network.
         """
-        self._pending: tuple[object, Pending] | None = None
+        self._pending: tuple[object, PendingBlock] | None = None
         """A cache of the "pending" block, as (inputs it was built from, block). Any
         change to the chain clears the cache.
         """
@@ -163,29 +168,29 @@ class MiningChain(Chain):
         """The reasons why transactions were recently dropped. They are stored outside
         the transaction pool so that they survive when the pool is rebuilt.
         """
-        self._stand_on(base)
-        self.home: ForkBase | None = None
+        self._set_base(base)
+        self.reset_base: ForkBase | None = None
         """The chain's `ForkBase` (starting block and executor) at the time of the
         latest checkpoint. A reset to another fork does not close this executor, because
         restoring the checkpoint needs it.
         """
-        self.intake = Intake(self)
+        self.intake = TransactionIntake(self)
 
-    def _stand_on(self, base: ForkBase) -> None:
+    def _set_base(self, base: ForkBase) -> None:
         self.genesis, self._executor, self.forked, self.sealed = base[:4]
         self.first, self.first_environment = base[4:]
-        self.begin_anew()
+        self.reset_to_first_block()
 
-    def begin_anew(self) -> None:
+    def reset_to_first_block(self) -> None:
         """Reset the settings, clock and pool to their values at the first block."""
         self.environment = self.first_environment
-        begun = self.sealed.at(self.first.height)
-        self.clock.reset((begun.header if begun else self.head).timestamp)
-        if self.forked is not None and begun is not None:
-            self.clock.go_on_from(begun.block.header.timestamp)
+        first_block = self.sealed.block_at(self.first.height)
+        self.clock.reset((first_block.header if first_block else self.head).timestamp)
+        if self.forked is not None and first_block is not None:
+            self.clock.resume_from(first_block.block.header.timestamp)
         self.impersonated: frozenset[Address] = frozenset()
-        self.impersonates_all = self.impersonates_at_first
-        self.fill_pool(())
+        self.impersonates_all = self.auto_impersonate_default
+        self.rebuild_pool(())
 
     def close(self) -> None:
         """Stop mining, stop the worker thread and close the EVM executor."""
@@ -194,8 +199,11 @@ class MiningChain(Chain):
             call()
         self._thread.shutdown(wait=True, cancel_futures=True)
         self.executor.close()
-        if self.home is not None and self.home.executor is not self.executor:
-            self.home.executor.close()
+        if (
+            self.reset_base is not None
+            and self.reset_base.executor is not self.executor
+        ):
+            self.reset_base.executor.close()
         for call in self.on_close:
             call()
 
@@ -219,7 +227,7 @@ class MiningChain(Chain):
         return self.genesis.consensus.rules.fork >= Hardfork.CANCUN
 
     @property
-    def forks(self) -> Sequence[ForkAt]:
+    def forks(self) -> Sequence[ForkActivation]:
         """The hard fork schedule, which has a single entry on a dev chain."""
         return self.genesis.consensus.fork_schedule
 
@@ -228,12 +236,12 @@ class MiningChain(Chain):
         return self.sealed[-1].block.header
 
     @property
-    def environment(self) -> Environment:
+    def environment(self) -> BlockSettings:
         """The settings for future blocks. Assigning to it updates `rules`."""
         return self._environment
 
     @environment.setter
-    def environment(self, environment: Environment) -> None:
+    def environment(self, environment: BlockSettings) -> None:
         self._environment = environment
         consensus = self.genesis.consensus
         self._rules = DevRules(
@@ -248,36 +256,39 @@ class MiningChain(Chain):
     def rules(self) -> HeaderRules:
         return self._rules
 
-    def made(self, number: int) -> Sealed | None:
-        return self.sealed.at(number)
+    def block_and_receipts(self, number: int) -> SealedBlock | None:
+        return self.sealed.block_at(number)
 
-    def number_of(self, digest: Hash32) -> int | None:
-        return self.sealed.number_of(digest)
+    def block_number_by_hash(self, digest: Hash32) -> int | None:
+        return self.sealed.block_number_by_hash(digest)
 
     def view(self, digest: Hash32) -> StateView:
-        run = self.sealed.run_of(digest)
+        run = self.sealed.skipped_range_containing(digest)
         view = self.executor.view(digest if run is None else run.parent.digest)
-        number = self.number_of(digest)
-        found = None if number is None else self.made(number)
-        if found is not None and found.skipped is not None:
+        number = self.block_number_by_hash(digest)
+        sealed_block = None if number is None else self.block_and_receipts(number)
+        if sealed_block is not None and sealed_block.skipped is not None:
             # The executor does not know the hashes of most skipped blocks.
-            number = found.header.number
-            blocks = map(self.made, range(number, number - VISIBLE_HASHES - 1, -1))
+            number = sealed_block.header.number
+            blocks = map(
+                self.block_and_receipts,
+                range(number, number - BLOCKHASH_WINDOW - 1, -1),
+            )
             view.set_ancestors(number, [at.block.digest for at in blocks if at])
         return view
 
     def heights_with_transactions(self, heights: range) -> list[int]:
         """Return the numbers of the blocks in `heights` that contain transactions."""
-        blocks = self.sealed.between(heights.start, heights.stop - 1)
+        blocks = self.sealed.blocks_between(heights.start, heights.stop - 1)
         return [sealed.header.number for sealed in blocks if sealed.hashes]
 
-    def height_of(self, block_id: BlockId) -> int | None:
+    def resolve_height(self, block_id: BlockId) -> int | None:
         if block_id.tag == "earliest" and self.forked is None:
             return self.sealed.first  # `--number` sets the first block's number.
-        return super().height_of(block_id)
+        return super().resolve_height(block_id)
 
-    def locate(self, transaction_hash: Hash32) -> tuple[int, int] | None:
-        return self.sealed.locate(transaction_hash)
+    def locate_transaction(self, transaction_hash: Hash32) -> tuple[int, int] | None:
+        return self.sealed.locate_transaction(transaction_hash)
 
     def certificate(self, number: int) -> bytes | None:
         """Return a commit certificate for a block, signed on demand."""
@@ -286,19 +297,19 @@ class MiningChain(Chain):
             return None
         payload = commit_payload(number, 0, block.digest)
         domain = SigningDomain(self.chain_id, self.genesis.digest)
-        seal = VALIDATOR.sign(domain.digest(MessageCode.COMMIT, payload))
+        seal = VALIDATOR_KEY.sign(domain.digest(MessageCode.COMMIT, payload))
         return CommitCertificate(number, 0, block.digest, (seal,)).encode()
 
-    def senders(self, raws: Sequence[bytes]) -> list[Address]:
+    def recover_senders(self, raws: Sequence[bytes]) -> list[Address]:
         return [self._sender(raw) for raw in raws]
 
     def _sender(self, raw: bytes) -> Address:
-        found = self.sealed.locate(keccak256(raw))
-        sealed = self.sealed.at(found[0]) if found else None
-        if found is not None and sealed is not None:
-            return sealed.senders[found[1]]
+        location = self.sealed.locate_transaction(keccak256(raw))
+        sealed = self.sealed.block_at(location[0]) if location else None
+        if location is not None and sealed is not None:
+            return sealed.senders[location[1]]
         # The transaction's block was just removed, so recover the sender instead.
-        [sender] = super().senders([raw])
+        [sender] = super().recover_senders([raw])
         return sender
 
     def status(self) -> dict[str, Any]:
@@ -318,22 +329,22 @@ class MiningChain(Chain):
         }
 
     @property
-    def place(self) -> ChainPosition:
+    def position(self) -> ChainPosition:
         """The current block height, state snapshot id and chain id."""
         return ChainPosition(self.head.number, self.executor.mark(), self.chain_id)
 
     async def read(self, work: Callable[[], T]) -> T:
         if self.forked is None:
             return work()
-        known = cast("Fetching", self.executor).at_once(work)
-        return known[0] if known else await asyncio.to_thread(work)
+        inline_result = cast("InlineExecutor", self.executor).try_without_fetch(work)
+        return inline_result[0] if inline_result else await asyncio.to_thread(work)
 
-    async def blocking(self, work: Callable[[], T]) -> T:
+    async def run_blocking(self, work: Callable[[], T]) -> T:
         """Run `work` on the worker thread, holding the state lock."""
         async with self.lock:
-            return await self.on_thread(work)
+            return await self.run_on_worker(work)
 
-    async def on_thread(self, work: Callable[[], T]) -> T:
+    async def run_on_worker(self, work: Callable[[], T]) -> T:
         """Run `work` on the worker thread. The caller must hold the state lock."""
         if self.runs_inline and self.forked is None:
             return work()
@@ -342,29 +353,37 @@ class MiningChain(Chain):
     # -- transactions
 
     async def submit(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
-        if not any(is_marked(raw) or has_blobs(raw) for raw in raws):
-            return await self.submit_any(raws)
-        taken = [await _signed(raw) for raw in raws]
-        sent = [each for each in taken if isinstance(each, bytes)]
-        rest = iter(await self.submit_any(sent))
-        return [each if isinstance(each, TxError) else next(rest) for each in taken]
+        if not any(is_impersonated(raw) or has_blobs(raw) for raw in raws):
+            return await self.submit_allowing_unsigned(raws)
+        stripped_txs = [await _strip_blobs(raw) for raw in raws]
+        sent = [each for each in stripped_txs if isinstance(each, bytes)]
+        rest = iter(await self.submit_allowing_unsigned(sent))
+        return [
+            each if isinstance(each, TxError) else next(rest) for each in stripped_txs
+        ]
 
-    async def submit_any(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
+    async def submit_allowing_unsigned(
+        self, raws: Sequence[bytes]
+    ) -> list[Hash32 | TxError]:
         """Submit like `submit`, but also accept unsigned (impersonated) senders."""
         # Fetch the senders' accounts from the upstream node now. The pool reads them on
         # the event loop, where a network request would block.
         if self.forked is not None:
-            await self.read(lambda: self._accounts_of(self.executor.recover(raws)))
+            await self.read(
+                lambda: self._sender_accounts(self.executor.recover_senders(raws))
+            )
         return await self.intake.submit(raws)
 
-    async def submit_free(self, raw: bytes) -> Hash32 | TxError:
+    async def submit_without_fee(self, raw: bytes) -> Hash32 | TxError:
         """Submit a transaction that pays no fee.
 
         The block that includes the transaction gets a base fee of zero. The normal base
         fee is restored for the block after it.
         """
         if self.forked is not None:
-            await self.read(lambda: self._accounts_of(self.executor.recover([raw])))
+            await self.read(
+                lambda: self._sender_accounts(self.executor.recover_senders([raw]))
+            )
         # Wait for any block in progress, because finishing a block clears
         # `next_base_fee`.
         async with self.lock:
@@ -374,16 +393,16 @@ class MiningChain(Chain):
             self.environment = replace(self.environment, next_base_fee=0)
             waiter = self.intake.submit([raw])
             # Restore the base fee if the transaction was rejected.
-            self._settle_waiver()
+            self._update_base_fee_waiver()
         [answer] = await waiter
         return answer
 
-    def _settle_waiver(self) -> None:
+    def _update_base_fee_waiver(self) -> None:
         """Keep the base fee at zero only while a zero-fee transaction is pending."""
         fee = self.environment.waived_base_fee
         if fee is None:
             return
-        is_needed = any(entry.info.max_fee == 0 for entry in self.waiting)
+        is_needed = any(entry.info.max_fee == 0 for entry in self.pending_transactions)
         self.environment = replace(
             self.environment,
             next_base_fee=0 if is_needed else fee,
@@ -406,43 +425,46 @@ class MiningChain(Chain):
             )
             if isinstance(info, TxInfo) and info.max_fee < base_fee
             else info
-            for info in self.executor.recover(raws)
+            for info in self.executor.recover_senders(raws)
         ]
         if any(map(has_blobs, raws)):
             pairs = zip(raws, recovered, strict=True)
-            recovered = [self._judged_by_blob_fee(raw, info) for raw, info in pairs]
+            recovered = [self._check_blob_fee(raw, info) for raw, info in pairs]
         answers = self._admit(raws, recovered)
-        taken = tuple(answer for answer in answers if not isinstance(answer, TxError))
-        if taken:
-            self.admitted.publish(taken)
+        accepted = tuple(
+            answer for answer in answers if not isinstance(answer, TxError)
+        )
+        if accepted:
+            self.admitted.publish(accepted)
         return answers
 
-    def _judged_by_blob_fee(
-        self, raw: bytes, info: TxInfo | TxError
-    ) -> TxInfo | TxError:
+    def _check_blob_fee(self, raw: bytes, info: TxInfo | TxError) -> TxInfo | TxError:
         if isinstance(info, TxError) or not has_blobs(raw):
             return info
         offered = decode_transaction(raw).blob_fee
         price = self.blob_base_fee(self.rules.excess_blob_gas_after(self.head))
         if offered >= price:
             return info
-        why = f"maxFeePerBlobGas: {offered}, blobBaseFee: {price}"
-        return TxError(info.hash, ErrorKind.BLOB_FEE_TOO_LOW, why)
+        reason = f"maxFeePerBlobGas: {offered}, blobBaseFee: {price}"
+        return TxError(info.hash, ErrorKind.BLOB_FEE_TOO_LOW, reason)
 
     def _admit(
-        self, raws: Sequence[bytes], infos: Sequence[TxInfo | TxError]
+        self, raw_txs: Sequence[bytes], infos: Sequence[TxInfo | TxError]
     ) -> list[Hash32 | TxError]:
         """Add decoded transactions to the pool; return a hash or an error for each."""
         entries = [
             (info, raw)
-            for info, raw in zip(infos, raws, strict=True)
+            for info, raw in zip(infos, raw_txs, strict=True)
             if not isinstance(info, TxError)
         ]
-        accounts, fee = self._accounts_of(infos), self.rules.base_fee_after(self.head)
+        accounts, fee = (
+            self._sender_accounts(infos),
+            self.rules.base_fee_after(self.head),
+        )
         admissions = self.pool.add(entries, accounts, fee, _now_ms()).admissions
-        return answers_of(infos, admissions)
+        return submit_results(infos, admissions)
 
-    def _accounts_of(
+    def _sender_accounts(
         self, infos: Sequence[TxInfo | TxError]
     ) -> dict[Address, tuple[int, int]]:
         """Return the (nonce, balance) of each transaction's sender."""
@@ -450,7 +472,7 @@ class MiningChain(Chain):
         view = self.view(self.head.digest)
         return dict(zip(senders, view.accounts(list(senders)), strict=True))
 
-    def may_wait_for(self, sender: Address) -> bool:
+    def should_run_pending_first(self, sender: Address) -> bool:
         """Return whether a gas estimate or other simulation of a new transaction should
         execute the pending transactions first.
 
@@ -458,14 +480,14 @@ class MiningChain(Chain):
         manual mining, the new transaction may depend on pending transactions from any
         sender.
         """
-        return 0 < len(self.pool) <= MAX_RUN_FIRST
+        return 0 < len(self.pool) <= MAX_PENDING_BEFORE_ESTIMATE
 
     def can_seal(self) -> bool:
         """Return whether the next block would contain a transaction."""
         return self.pool.has_executable(self.rules.base_fee_after(self.head))
 
     @property
-    def waiting(self) -> list[Entry]:
+    def pending_transactions(self) -> list[PoolEntry]:
         """The transactions in the pool, in the order of their admission."""
         if not len(self.pool):
             return []
@@ -473,16 +495,20 @@ class MiningChain(Chain):
         groups = (*content.pending.values(), *content.queued.values())
         return sorted((e for group in groups for e in group), key=lambda e: e.seq)
 
-    def forget(self, transactions: Sequence[Hash32]) -> list[Hash32]:
+    def remove_from_pool(self, transactions: Sequence[Hash32]) -> list[Hash32]:
         """Remove transactions from the pool, and return those that were in it."""
         dropped = [at for at in transactions if at in self.pool]
         if dropped:
-            gone = frozenset(dropped)
-            self._drops.record(Dropped(at, DropReason.REMOVED) for at in dropped)
-            self.fill_pool([e for e in self.waiting if e.info.hash not in gone])
+            dropped_set = frozenset(dropped)
+            self._drops.record(
+                DroppedTransaction(at, DropReason.REMOVED) for at in dropped
+            )
+            self.rebuild_pool(
+                [e for e in self.pending_transactions if e.info.hash not in dropped_set]
+            )
         return dropped
 
-    def fill_pool(self, entries: Sequence[Entry]) -> None:
+    def rebuild_pool(self, entries: Sequence[PoolEntry]) -> None:
         """Rebuild the transaction pool from `entries`, dropping any that are invalid.
 
         The pool assumes that account nonces only increase. An edit or a revert can
@@ -490,10 +516,12 @@ class MiningChain(Chain):
         """
         self._pool = self._empty_pool()
         if entries:
-            raws = [entry.raw for entry in entries]
+            raw_txs = [entry.raw for entry in entries]
             self._drops.record(
-                Dropped(answer.hash, DropReason.INVALID, answer.message)
-                for answer in self._admit(raws, self.executor.recover(raws))
+                DroppedTransaction(answer.hash, DropReason.INVALID, answer.message)
+                for answer in self._admit(
+                    raw_txs, self.executor.recover_senders(raw_txs)
+                )
                 if isinstance(answer, TxError)
             )
 
@@ -538,24 +566,26 @@ class MiningChain(Chain):
                 # Skipped blocks would raise a base fee of zero after a full block.
                 keeps_fee = self.head.base_fee_per_gas or not self.head.gas_used
                 if is_idle and is_long and keeps_fee and self.executor.can_skip:
-                    self.do(("skip", (self.head.number + blocks - at - 1, spacing_s)))
+                    self.apply_and_publish(
+                        ("skip", (self.head.number + blocks - at - 1, spacing_s))
+                    )
                     at = blocks - 1
                 if before_each:
                     before_each(at)
                 await self._seal(is_empty)
             at += 1
 
-    def seal_at_once(self) -> bool:
+    def try_seal_inline(self) -> bool:
         """Try to mine one block synchronously, and return whether it was mined.
 
         Return False if the state is locked or the block would take too long to build.
         """
         if self.lock.locked():
             return False
-        draft = self.draft()
-        if (built := self._built_at_once(draft)) is None:
+        draft = self.draft_block()
+        if (built := self._try_build_inline(draft)) is None:
             return False
-        self._finish(draft, built)
+        self._commit_built_block(draft, built)
         return True
 
     async def seal(self) -> None:
@@ -564,13 +594,13 @@ class MiningChain(Chain):
             await self._seal()
 
     async def _seal(self, is_empty: bool = False) -> None:
-        draft = self.draft(is_empty)
-        built = self._built_at_once(draft)
+        draft = self.draft_block(is_empty)
+        built = self._try_build_inline(draft)
         if built is None:
-            built = await self.on_thread(draft.build)
-        self._finish(draft, built)
+            built = await self.run_on_worker(draft.build)
+        self._commit_built_block(draft, built)
 
-    async def seal_waiting(self) -> None:
+    async def seal_all_pending(self) -> None:
         """Mine until no executable transaction is pending."""
         while self.can_seal():
             await self.seal()
@@ -578,37 +608,37 @@ class MiningChain(Chain):
                 break
 
     @contextlib.contextmanager
-    def nothing_waiting(self) -> Iterator[None]:
+    def pool_set_aside(self) -> Iterator[None]:
         """Take the pending transactions out of the pool while the caller mines.
 
         Those that are still valid are restored afterwards.
         """
-        aside, automine = self.waiting, self.automine
-        self.forget([entry.info.hash for entry in aside])
+        saved_pending, automine = self.pending_transactions, self.automine
+        self.remove_from_pool([entry.info.hash for entry in saved_pending])
         self.automine = False
         try:
             yield
         finally:
-            if aside:
-                self.admit([entry.raw for entry in aside])
+            if saved_pending:
+                self.admit([entry.raw for entry in saved_pending])
             self.automine = automine
 
-    def _built_at_once(self, draft: Draft) -> BuiltBlock | None:
+    def _try_build_inline(self, draft: BlockDraft) -> BuiltBlock | None:
         """Build the block directly on the event loop, and return it.
 
         Return None if the block is too large, or if it needs state from the upstream
         node.
         """
-        if len(draft.chosen.hashes) > MAX_QUICK_TRANSACTIONS:
+        if len(draft.chosen.hashes) > MAX_INLINE_TRANSACTIONS:
             return None
         entries = map(self.pool.get, draft.chosen.hashes)
         gas = sum(entry.info.gas_limit for entry in entries if entry is not None)
-        if gas > MAX_QUICK_GAS[self.executor.name]:
+        if gas > MAX_INLINE_GAS[self.executor.name]:
             return None
         if self.forked is None:
             return draft.build()
-        executor = cast("Fetching", self.executor)
-        return executor.built_at_once(
+        executor = cast("InlineExecutor", self.executor)
+        return executor.build_without_fetch(
             self.head.number + 1, draft.timestamp, draft.build
         )
 
@@ -620,39 +650,43 @@ class MiningChain(Chain):
         )
         return replace(env, prev_randao=randao) if randao else env
 
-    def draft(self, is_empty: bool = False) -> Draft:
+    def draft_block(self, is_empty: bool = False) -> BlockDraft:
         """Select the next block's transactions, without building the block yet."""
         env = self.next_env()
         gas = 0 if is_empty else env.gas_limit
-        chosen = self.pool.select(gas, BUILD_BYTES, env.base_fee_per_gas)
+        selection = self.pool.select(gas, BUILD_BYTES, env.base_fee_per_gas)
         limits = BuildLimits(env.gas_limit, BUILD_BYTES, BUILD_TIME_MS)
-        build = partial(self.executor.build, self.head, env, tuple(chosen.raws), limits)
+        build = partial(
+            self.executor.build, self.head, env, tuple(selection.raws), limits
+        )
         # Look up the senders now, because a transaction may be replaced in the pool
         # while the block is being built.
-        entries = map(self.pool.get, chosen.hashes)
+        entries = map(self.pool.get, selection.hashes)
         senders = tuple(entry.info.sender for entry in entries if entry is not None)
-        return Draft(self.executor.mark(), env.timestamp, chosen, senders, build)
+        return BlockDraft(
+            self.executor.mark(), env.timestamp, selection, senders, build
+        )
 
-    def _finish(self, draft: Draft, built: BuiltBlock) -> None:
-        executed, chosen = built.executed, draft.chosen.hashes
+    def _commit_built_block(self, draft: BlockDraft, built: BuiltBlock) -> None:
+        executed, selected_hashes = built.executed, draft.chosen.hashes
         self.executor.commit(executed.digest)
         block = draft.block(built)
-        hashes = tuple(chosen[position] for position in built.included)
+        hashes = tuple(selected_hashes[position] for position in built.included)
         senders = tuple(draft.senders[position] for position in built.included)
-        sealed = Sealed(block, executed.receipts, hashes, senders, draft.mark)
+        sealed = SealedBlock(block, executed.receipts, hashes, senders, draft.mark)
         self.sealed.add(sealed)
-        self.tell(("block", block))
+        self.publish_step(("block", block))
         for position, error in built.refused:
-            self.pool.drop(chosen[position], DropReason.INVALID, error.message)
+            self.pool.drop(selected_hashes[position], DropReason.INVALID, error.message)
             self.on_refused.publish(error)
         self.pool.on_block(hashes, executed.touched, _now_ms())
         if hashes and len(self.pool):
             self._refresh_accounts(executed.digest)
-        self.clock.sealed(draft.timestamp)
+        self.clock.on_block_sealed(draft.timestamp)
         env = self.environment
         if env.next_base_fee is not None or env.next_prev_randao is not None:
             self.environment = replace(env, next_base_fee=None, next_prev_randao=None)
-        self._settle_waiver()
+        self._update_base_fee_waiver()
         self.heads.publish(sealed)
 
     def _refresh_accounts(self, digest: Hash32) -> None:
@@ -661,16 +695,21 @@ class MiningChain(Chain):
         With EIP-7702, one sender's transaction can change another sender's account.
         """
         senders = list(self.pool.accounts())
-        found = zip(senders, self.view(digest).accounts(senders), strict=True)
-        self.pool.on_block((), [(at, *account) for at, account in found], _now_ms())
+        sender_states = zip(senders, self.view(digest).accounts(senders), strict=True)
+        self.pool.on_block(
+            (), [(at, *account) for at, account in sender_states], _now_ms()
+        )
 
-    async def pending(self) -> Pending:
+    async def pending(self) -> PendingBlock:
         async with self.lock:
-            draft = self.draft()
+            draft = self.draft_block()
             key = self.next_env(), tuple(draft.chosen.hashes)
             if self._pending is None or self._pending[0] != key:
                 build = partial(self.view(self.head.digest).build, *draft.build.args)
-                self._pending = key, Pending.of(*await self.on_thread(build))
+                self._pending = (
+                    key,
+                    PendingBlock.from_built(*await self.run_on_worker(build)),
+                )
             return self._pending[1]
 
     # -- direct state changes for the anvil_* cheat methods
@@ -681,10 +720,10 @@ class MiningChain(Chain):
             if self.forked is None:
                 self.executor.edit(changes)
             else:
-                await self.on_thread(partial(self.executor.edit, changes))
-            self._edited(changes)
+                await self.run_on_worker(partial(self.executor.edit, changes))
+            self._on_state_edited(changes)
 
-    async def lay_over(self, accounts: Mapping[Address, AccountOverride]) -> None:
+    async def merge_accounts(self, accounts: Mapping[Address, AccountOverride]) -> None:
         """Merge the accounts of a state dump into the latest state.
 
         Nonces are never lowered, so that transaction hashes and contract addresses stay
@@ -692,28 +731,32 @@ class MiningChain(Chain):
         """
 
         def edit() -> dict[Address, AccountOverride]:
-            known = self.view(self.head.digest).accounts(list(accounts))
+            account_states = self.view(self.head.digest).accounts(list(accounts))
             changes = {
                 at: replace(new, nonce=nonce) if nonce > (new.nonce or 0) else new
-                for (at, new), (nonce, _) in zip(accounts.items(), known, strict=True)
+                for (at, new), (nonce, _) in zip(
+                    accounts.items(), account_states, strict=True
+                )
             }
             self.executor.edit(changes)
             return changes
 
         async with self.lock:
-            self._edited(await self.on_thread(edit))
+            self._on_state_edited(await self.run_on_worker(edit))
 
-    def _edited(self, changes: Mapping[Address, AccountOverride]) -> None:
-        self.tell(("edit", changes))
-        self.fill_pool(self.waiting)
+    def _on_state_edited(self, changes: Mapping[Address, AccountOverride]) -> None:
+        self.publish_step(("edit", changes))
+        self.rebuild_pool(self.pending_transactions)
 
     async def set_chain_id(self, chain_id: int) -> None:
         """Change the chain id; pending transactions are dropped."""
         async with self.lock:
-            self.do(("chain_id", chain_id))
+            self.apply_and_publish(("chain_id", chain_id))
             self._drops.record(
-                Dropped(entry.info.hash, DropReason.INVALID, "the chain id has changed")
-                for entry in self.waiting
+                DroppedTransaction(
+                    entry.info.hash, DropReason.INVALID, "the chain id has changed"
+                )
+                for entry in self.pending_transactions
             )
             self._pool = self._empty_pool()
 
@@ -721,50 +764,52 @@ class MiningChain(Chain):
         """Set the gas limit of future blocks."""
         async with self.lock:
             self.environment = replace(self.environment, gas_limit=gas_limit)
-            self.fill_pool(self.waiting)
+            self.rebuild_pool(self.pending_transactions)
 
     # -- recording and replaying changes to the chain (see journal.py and history.py)
 
-    def tell(self, step: Step) -> None:
+    def publish_step(self, step: ChainStep) -> None:
         """Notify the `on_step` subscribers of a change to the chain."""
         self._pending = None
         self.on_step.publish(step)
 
-    def do(self, step: Step) -> None:
+    def apply_and_publish(self, step: ChainStep) -> None:
         """Apply a change to the chain, and notify the `on_step` subscribers.
 
         Raises BlockInvalid or ExecutorFailed.
         """
-        self.redo(step)
-        self.tell(step)
+        self.apply_step(step)
+        self.publish_step(step)
 
-    def redo(self, step: Step) -> None:
+    def apply_step(self, step: ChainStep) -> None:
         """Apply a change to the chain without notifying the `on_step` subscribers.
 
         Raises BlockInvalid or ExecutorFailed.
         """
         kind, content = step
         if kind == "block":
-            self._adopt(content)
+            self._import_block(content)
         elif kind == "skip":
-            self._skip(*content)
+            self._skip_blocks(*content)
         elif kind == "edit":
             self.executor.edit(content)
         elif kind == "chain_id":
             self.executor.set_chain_id(content)
             self.environment = replace(self.environment, chain_id=content)
         else:
-            self._go_back(*content)
+            self._rewind_to(*content)
 
-    def _adopt(self, block: Block) -> None:
+    def _import_block(self, block: Block) -> None:
         if block.header.parent_hash != self.head.digest:
             raise BlockInvalid(f"block {block.header.number} does not follow the head")
         mark = self.executor.mark()
         executed = self.executor.execute(block.encode())
         self.executor.commit(executed.digest)
-        self.sealed.add(Sealed.of(self.executor, block, executed.receipts, mark))
+        self.sealed.add(
+            SealedBlock.from_executed(self.executor, block, executed.receipts, mark)
+        )
 
-    def _skip(self, last: int, spacing_s: int) -> None:
+    def _skip_blocks(self, last: int, spacing_s: int) -> None:
         if last <= self.head.number:
             raise BlockInvalid(f"block {last} does not follow the head")
         # A journal does not store these headers, so their rules must never change.
@@ -772,14 +817,14 @@ class MiningChain(Chain):
         run = SkippedBlocks(self.head, last, spacing_s, rules)
         mark = self.executor.mark()
         self.executor.skip_to(last, run.recent_digests())
-        self.sealed.add(Sealed(Block(run.header(last), ()), (), (), (), mark, run))
+        self.sealed.add(SealedBlock(Block(run.header(last), ()), (), (), (), mark, run))
 
-    def _go_back(self, height: int, mark: int) -> None:
+    def _rewind_to(self, height: int, mark: int) -> None:
         """Remove the blocks above `height`, and restore the state snapshot `mark`."""
-        gone = self.sealed.cut(height)
+        removed = self.sealed.truncate(height)
         self.executor.rewind(mark)
-        if gone:
-            self.removed.publish(gone)
+        if removed:
+            self.removed.publish(removed)
 
     @property
     def base(self) -> ForkBase:
@@ -793,19 +838,19 @@ class MiningChain(Chain):
             self.first_environment,
         )
 
-    def move_to(self, base: ForkBase) -> None:
+    def switch_base(self, base: ForkBase) -> None:
         """Replace the chain's blocks and state with those of `base`, and empty the
         transaction pool.
         """
         old = self.base
-        self._stand_on(base)
+        self._set_base(base)
         self.executor.set_chain_id(self.chain_id)
-        self.tell(("base", (old, base)))
-        if self.home is None or old.executor is not self.home.executor:
+        self.publish_step(("base", (old, base)))
+        if self.reset_base is None or old.executor is not self.reset_base.executor:
             old.executor.close()
 
 
-class Intake:
+class TransactionIntake:
     """Accepts submitted transactions. Transactions that arrive together are mined in
     one block.
 
@@ -817,8 +862,8 @@ class Intake:
 
     def __init__(self, chain: MiningChain) -> None:
         self._chain = chain
-        self._arrived = _Group()
-        self._groups: list[_Group] = []
+        self._incoming_batch = _SubmissionBatch()
+        self._mining_batches: list[_SubmissionBatch] = []
         """The batches of submitted transactions that are currently being mined."""
         self._tasks: set[asyncio.Task[None]] = set()
         chain.on_refused.subscribe(self._on_refused)
@@ -830,11 +875,11 @@ class Intake:
         loop = asyncio.get_running_loop()
         waiter: Waiter = loop.create_future()
         answers = self._chain.admit(raws)
-        if not self._arrived.waiters:
-            loop.call_soon(self._take)
-        self._arrived.add(answers, waiter)
-        if len(self._arrived.answers) >= MAX_BATCH_TRANSACTIONS:
-            self._take()
+        if not self._incoming_batch.waiters:
+            loop.call_soon(self._process_incoming)
+        self._incoming_batch.add(answers, waiter)
+        if len(self._incoming_batch.results) >= MAX_BATCH_TRANSACTIONS:
+            self._process_incoming()
         return waiter
 
     def stop(self) -> None:
@@ -842,93 +887,95 @@ class Intake:
         for task in self._tasks:
             task.cancel()
 
-    def _take(self) -> None:
-        group, self._arrived = self._arrived, _Group()
+    def _process_incoming(self) -> None:
+        group, self._incoming_batch = self._incoming_batch, _SubmissionBatch()
         if not group.waiters:
             return
-        self._groups.append(group)
+        self._mining_batches.append(group)
         try:
-            if self._chain.automine and not self._seal_at_once(group):
+            if self._chain.automine and not self._try_seal_inline(group):
                 task = asyncio.get_running_loop().create_task(self._seal(group))
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
             else:
-                self._end(group)
+                self._finish_batch(group)
         except Exception as error:  # Pass the error to the batch's senders.
-            self._end(group, error)
+            self._finish_batch(group, error)
 
-    def _seal_at_once(self, group: "_Group") -> bool:
+    def _try_seal_inline(self, group: "_SubmissionBatch") -> bool:
         """Mine the batch synchronously; return False if it needs the worker thread."""
         while self._can_seal(group):
-            if not self._chain.seal_at_once():
+            if not self._chain.try_seal_inline():
                 return False
             if not self._chain.sealed[-1].hashes:
                 break
         return True
 
-    async def _seal(self, group: "_Group") -> None:
+    async def _seal(self, group: "_SubmissionBatch") -> None:
         try:
             while self._can_seal(group):
                 await self._chain.seal()
                 if not self._chain.sealed[-1].hashes:
                     break
-            self._end(group)
+            self._finish_batch(group)
         except Exception as error:  # Pass the error to the batch's senders.
-            self._end(group, error)
+            self._finish_batch(group, error)
 
-    def _can_seal(self, group: "_Group") -> bool:
+    def _can_seal(self, group: "_SubmissionBatch") -> bool:
         # Mine only if one of this batch's transactions is still in the pool, and the
         # pool has an executable transaction. A nonce gap or a low fee can prevent that.
         pool = self._chain.pool
-        waits = any(not isinstance(at, TxError) and at in pool for at in group.answers)
+        waits = any(not isinstance(at, TxError) and at in pool for at in group.results)
         return waits and self._chain.can_seal()
 
     def _on_refused(self, error: TxError) -> None:
         # Look for the rejected transaction in every batch of submitted transactions. A
         # block can contain transactions from several batches.
-        for group in self._groups:
-            group.answers = [error if at == error.hash else at for at in group.answers]
+        for group in self._mining_batches:
+            group.results = [error if at == error.hash else at for at in group.results]
 
-    def _end(self, group: "_Group", error: Exception | None = None) -> None:
-        self._groups.remove(group)
-        group.answers = list(map(self._now, group.answers))
-        group.tell(error)
+    def _finish_batch(
+        self, group: "_SubmissionBatch", error: Exception | None = None
+    ) -> None:
+        self._mining_batches.remove(group)
+        group.results = list(map(self._current_result, group.results))
+        group.resolve_waiters(error)
 
-    def _now(self, answer: Answer) -> Answer:
+    def _current_result(self, answer: SubmitResult) -> SubmitResult:
         """Return the hash of a mined or pending transaction, and otherwise an error."""
         if isinstance(answer, TxError) or answer in self._chain.pool:
             return answer
-        if self._chain.sealed.locate(answer):
+        if self._chain.sealed.locate_transaction(answer):
             return answer
         return TxError(answer, DropReason.NONCE_USED, DROPPED_MESSAGE)
 
 
-class _Group:
+class _SubmissionBatch:
     """A batch of submitted transactions: their results and the waiting callers."""
 
     def __init__(self) -> None:
-        self.answers: list[Answer] = []
+        self.results: list[SubmitResult] = []
         self.waiters: list[tuple[Waiter, int]] = []
         """Each caller's future, with the index of its first result in `answers`."""
 
-    def add(self, answers: list[Answer], waiter: Waiter) -> None:
+    def add(self, answers: list[SubmitResult], waiter: Waiter) -> None:
         """Add a waiting caller."""
-        self.waiters.append((waiter, len(self.answers)))
-        self.answers += answers
+        self.waiters.append((waiter, len(self.results)))
+        self.results += answers
 
-    def tell(self, error: Exception | None) -> None:
+    def resolve_waiters(self, error: Exception | None) -> None:
         """Resolve each caller's future with its results, or with `error`."""
-        ends = [start for _, start in self.waiters[1:]] + [len(self.answers)]
+        ends = [start for _, start in self.waiters[1:]] + [len(self.results)]
         for (waiter, start), end in zip(self.waiters, ends, strict=True):
             if waiter.done():
                 continue
             if error is None:
-                waiter.set_result(self.answers[start:end])
+                waiter.set_result(self.results[start:end])
             else:
                 waiter.set_exception(error)
 
 
-class Sealer:
+class IntervalMiner:
     """Mines a block at a fixed interval; `set_interval(0)` disables it."""
 
     def __init__(self, chain: MiningChain) -> None:
@@ -961,20 +1008,20 @@ class Sealer:
                 log.warning("no block was mined: %s", error)
 
 
-async def _signed(raw: bytes) -> bytes | TxError:
+async def _strip_blobs(raw: bytes) -> bytes | TxError:
     """Verify and remove a transaction's blobs, if it has any.
 
     Return an error if the blobs are invalid, or if the transaction carries the fake
     signature that is reserved for impersonated senders.
     """
-    taken = await asyncio.to_thread(without_blobs, raw) if has_blobs(raw) else raw
-    if isinstance(taken, TxError) or not is_marked(taken):
-        return taken
-    kind, why = (
+    stripped_tx = await asyncio.to_thread(without_blobs, raw) if has_blobs(raw) else raw
+    if isinstance(stripped_tx, TxError) or not is_impersonated(stripped_tx):
+        return stripped_tx
+    kind, reason = (
         ErrorKind.BAD_SIGNATURE,
         "invalid sender: the signature is an impersonation mark",
     )
-    return TxError(keccak256(taken), kind, why)
+    return TxError(keccak256(stripped_tx), kind, reason)
 
 
 def _now_ms() -> int:

@@ -12,13 +12,13 @@ from dataclasses import replace
 from typing import Any
 
 from chandlery.node.devchain.blocks import ForkBase
-from chandlery.node.devchain.chain import Sealer
-from chandlery.node.devchain.clock import TimeGoesBack
+from chandlery.node.devchain.chain import IntervalMiner
+from chandlery.node.devchain.clock import TimestampTooEarly
 from chandlery.node.devchain.dump import (
     DumpTooLarge,
     dump_state,
-    lay_over,
     load_state,
+    merge_dump,
 )
 from chandlery.node.devchain.fork_settings import (
     ForkRefused,
@@ -37,7 +37,7 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.primitives.types import ZERO_ADDRESS, Address, Hash32
 from chandlery.node.rpc.dispatch import Handler, Methods
-from chandlery.node.rpc.errors import invalid_params, refused, server_error
+from chandlery.node.rpc.errors import invalid_params, rejection_error, server_error
 from chandlery.node.rpc.formats import block_json, hex_data
 from chandlery.node.rpc.params import (
     LATEST,
@@ -49,35 +49,37 @@ from chandlery.node.rpc.params import (
     parse_slot,
 )
 
-MAX_TIME = 2**43
+MAX_TIMESTAMP = 2**43
 """Maximum timestamp that methods such as `evm_setTime` accept. JavaScript clients may
 send milliseconds instead of seconds. This limit is in the distant future in both units.
 """
 MAX_INTERVAL_S = 365 * 24 * 3600
 MAX_REORG_BLOCKS = 10_000
 MAX_DETAILED_BLOCKS = 100_000
-PREFIXES = ("anvil_", "hardhat_", "evm_")
+METHOD_PREFIXES = ("anvil_", "hardhat_", "evm_")
 
 
-def under_all_names(table: dict[str, Handler]) -> dict[str, Handler]:
+def with_all_prefixes(table: dict[str, Handler]) -> dict[str, Handler]:
     """Return a copy of `table` with each method name prefixed in three ways: anvil_,
     hardhat_ and evm_.
     """
-    return {p + name: handler for name, handler in table.items() for p in PREFIXES}
+    return {
+        p + name: handler for name, handler in table.items() for p in METHOD_PREFIXES
+    }
 
 
 class MiningMethods:
     """evm_mine, evm_snapshot, evm_increaseTime and related methods."""
 
     def __init__(
-        self, snapshots: Snapshots, sealer: Sealer, wallet: WalletMethods
+        self, snapshots: Snapshots, sealer: IntervalMiner, wallet: WalletMethods
     ) -> None:
         self._chain, self._snapshots = snapshots.chain, snapshots
         self._wallet = wallet
-        self._sealer = sealer
+        self._interval_miner = sealer
         self._is_hardhat = snapshots.chain.compat == "hardhat"
 
-    def table(self) -> Methods:
+    def method_table(self) -> Methods:
         """Return the handlers by method name."""
         common: dict[str, Handler] = {
             "getAutomine": self.get_automine,
@@ -95,7 +97,7 @@ class MiningMethods:
             "reorg": self.reorg,
         }
         return {
-            **under_all_names(common),
+            **with_all_prefixes(common),
             "anvil_mine": self.mine,
             "hardhat_mine": self.hardhat_mine,
             "evm_mine": self.evm_mine,
@@ -105,58 +107,60 @@ class MiningMethods:
 
     async def mine(self, raw: Any) -> None:
         """Mine blocks. Params: [count, seconds to add to the clock before each]."""
-        blocks, interval_s = _asked_to_mine(raw)
+        blocks, interval_s = _parse_mine_params(raw)
 
         # A fixed timestamp interval already adds its seconds to each block.
         step_s = self._chain.clock.state.step_s or 0
         spacing_s = max(interval_s or 0, step_s)
 
-        def move(_: int) -> None:
+        def advance_clock(_: int) -> None:
             if spacing_s > step_s:
                 self._increase(spacing_s - step_s)
 
-        await self._chain.mine(blocks, move, spacing_s=spacing_s)
+        await self._chain.mine(blocks, advance_clock, spacing_s=spacing_s)
 
     async def hardhat_mine(self, raw: Any) -> None:
         """Mine blocks. Params: [count, seconds between blocks].
 
         The first of the mined blocks gets the current time as its timestamp.
         """
-        blocks, interval_s = _asked_to_mine(raw)
+        blocks, interval_s = _parse_mine_params(raw)
 
-        def keep_distance(at: int) -> None:
+        def apply_block_spacing(at: int) -> None:
             if at and interval_s is not None:
                 parent_s = self._chain.head.timestamp
                 self._chain.clock.set_next(parent_s + max(1, interval_s), parent_s)
 
         spacing_s = None if interval_s is None else max(1, interval_s)
-        await self._chain.mine(blocks, keep_distance, spacing_s=spacing_s)
+        await self._chain.mine(blocks, apply_block_spacing, spacing_s=spacing_s)
 
     async def evm_mine(self, raw: Any) -> str:
         """Mine blocks and return 0x0. Params: [timestamp] or [{timestamp, blocks}]."""
-        await self._mine_as_asked(Params(raw, 1))
+        await self._mine_with_options(Params(raw, 1))
         return "0x0"
 
     async def mine_detailed(self, raw: Any) -> list[dict[str, Any]]:
         """Mine like evm_mine, and return the blocks with their transactions."""
         first = self._chain.head.number + 1
-        await self._mine_as_asked(Params(raw, 1), MAX_DETAILED_BLOCKS)
+        await self._mine_with_options(Params(raw, 1), MAX_DETAILED_BLOCKS)
         answer = []
         for number in range(first, self._chain.head.number + 1):
             block = self._chain.block(number)
             if block is not None:
-                senders = self._chain.senders(block.transactions)
+                senders = self._chain.recover_senders(block.transactions)
                 answer.append(block_json(block, senders))
         return answer
 
-    async def _mine_as_asked(self, params: Params, most: int = MAX_UINT64) -> None:
+    async def _mine_with_options(
+        self, params: Params, max_blocks: int = MAX_UINT64
+    ) -> None:
         options = params.raw(0)
         if not isinstance(options, dict):
             options = {"timestamp": options}
         blocks, timestamp = options.get("blocks"), options.get("timestamp")
-        count = 1 if blocks is None else parse_quantity(blocks, "blocks", most)
+        count = 1 if blocks is None else parse_quantity(blocks, "blocks", max_blocks)
         if timestamp is not None:
-            self._set_next(parse_quantity(timestamp, "timestamp", MAX_TIME))
+            self._set_next(parse_quantity(timestamp, "timestamp", MAX_TIMESTAMP))
         await self._chain.mine(count)
 
     async def get_automine(self, raw: Any) -> bool:
@@ -171,13 +175,13 @@ class MiningMethods:
         self._chain.automine = params.flag(0)
         if self._chain.automine:
             if not self._is_hardhat:
-                self._sealer.set_interval(0)
-            await self._chain.seal_waiting()
+                self._interval_miner.set_interval(0)
+            await self._chain.seal_all_pending()
 
     async def get_interval(self, raw: Any) -> int | None:
         """Return the mining interval in seconds, or null if there is none."""
         Params(raw, 0)
-        return int(self._sealer.interval_s) or None
+        return int(self._interval_miner.interval_s) or None
 
     async def set_interval(self, raw: Any) -> None:
         """Set the mining interval. Params: [seconds], or milliseconds in Hardhat
@@ -185,7 +189,7 @@ class MiningMethods:
         """
         per_second = 1_000 if self._is_hardhat else 1
         seconds = Params(raw, 1).quantity(0, MAX_INTERVAL_S * per_second) / per_second
-        self._sealer.set_interval(seconds)
+        self._interval_miner.set_interval(seconds)
         self._chain.automine &= self._is_hardhat
 
     async def snapshot(self, raw: Any) -> str:
@@ -195,26 +199,26 @@ class MiningMethods:
 
     async def revert(self, raw: Any) -> bool:
         """Restore a snapshot, and return whether it existed. Params: [id]."""
-        found = await self._snapshots.revert(Params(raw, 1).quantity(0))
-        return found
+        was_reverted = await self._snapshots.revert(Params(raw, 1).quantity(0))
+        return was_reverted
 
     async def increase_time(self, raw: Any) -> int:
         """Advance the chain's clock, and return its total offset from real time in
         seconds. Params: [seconds].
         """
-        return self._increase(Params(raw, 1).quantity(0, MAX_TIME))
+        return self._increase(Params(raw, 1).quantity(0, MAX_TIMESTAMP))
 
     def _increase(self, seconds: int) -> int:
         return self._chain.clock.increase(seconds, self._chain.head.timestamp)
 
     async def set_next_timestamp(self, raw: Any) -> None:
         """Set the next block's timestamp. Params: [Unix time in seconds]."""
-        self._set_next(Params(raw, 1).quantity(0, MAX_TIME))
+        self._set_next(Params(raw, 1).quantity(0, MAX_TIMESTAMP))
 
     def _set_next(self, timestamp_s: int) -> None:
         try:
             self._chain.clock.set_next(timestamp_s, self._chain.head.timestamp)
-        except TimeGoesBack as error:
+        except TimestampTooEarly as error:
             raise invalid_params(str(error)) from None
 
     async def set_time(self, raw: Any) -> int:
@@ -222,8 +226,8 @@ class MiningMethods:
 
         Params: [Unix time in seconds, or in milliseconds as in JavaScript].
         """
-        given = Params(raw, 1).quantity(0, MAX_TIME)
-        seconds = given // 1000 if given >= 10**12 else given
+        timestamp = Params(raw, 1).quantity(0, MAX_TIMESTAMP)
+        seconds = timestamp // 1000 if timestamp >= 10**12 else timestamp
         return self._chain.clock.set_time(seconds)
 
     async def set_step(self, raw: Any) -> None:
@@ -257,32 +261,32 @@ class MiningMethods:
             pairs = options.get("txBlockPairs", options.get("tx_block_pairs"))
             options = options.get("depth")
         depth = parse_quantity(options, "depth")
-        contents = _contents(pairs, depth)
+        contents = _group_by_block(pairs, depth)
         await self._snapshots.rollback(depth)
-        with self._chain.nothing_waiting():
+        with self._chain.pool_set_aside():
             for transactions in contents:
                 for transaction in transactions:
-                    await self._give(transaction)
+                    await self._submit_reorg_transaction(transaction)
                 await self._chain.mine()
 
-    async def _give(self, transaction: Any) -> None:
+    async def _submit_reorg_transaction(self, transaction: Any) -> None:
         if isinstance(transaction, dict):
             answer = await self._wallet.submit(transaction)
         else:
             raw = parse_data(transaction, "transaction")
-            [answer] = await self._chain.submit_any([raw])
+            [answer] = await self._chain.submit_allowing_unsigned([raw])
         if isinstance(answer, TxError):
-            raise refused(answer, "; the old blocks were already removed")
+            raise rejection_error(answer, "; the old blocks were already removed")
 
 
-def _asked_to_mine(raw: Any) -> tuple[int, int | None]:
+def _parse_mine_params(raw: Any) -> tuple[int, int | None]:
     params = Params(raw, 2)
     blocks = 1 if params.raw(0) is None else params.quantity(0)
     interval = None if params.raw(1) is None else params.quantity(1, MAX_INTERVAL_S)
     return blocks, interval
 
 
-def _contents(pairs: Any, depth: int) -> list[list[Any]]:
+def _group_by_block(pairs: Any, depth: int) -> list[list[Any]]:
     """Group [transaction, block] pairs by block index. Raises RpcError."""
     contents: list[list[Any]] = [[] for _ in range(min(depth, MAX_REORG_BLOCKS))]
     if depth > MAX_REORG_BLOCKS:
@@ -300,7 +304,10 @@ def _contents(pairs: Any, depth: int) -> list[list[Any]]:
     return contents
 
 
-BALANCE_OF, ALLOWANCE = bytes.fromhex("70a08231"), bytes.fromhex("dd62ed3e")
+BALANCE_OF_SELECTOR, ALLOWANCE_SELECTOR = (
+    bytes.fromhex("70a08231"),
+    bytes.fromhex("dd62ed3e"),
+)
 """The ERC-20 selectors of `balanceOf(address)` and `allowance(address,address)`."""
 MAX_GAS_LIMIT = 2**53 - 1
 MAX_CHAIN_ID = 2**53 - 1
@@ -319,7 +326,7 @@ class CheatMethods:
         self.fork_url: str | None = None
         """The upstream node's URL, with its secrets removed."""
 
-    def table(self) -> Methods:
+    def method_table(self) -> Methods:
         """Return the handlers by method name."""
         handlers: dict[str, Handler] = {
             "setBalance": self.set_balance,
@@ -354,7 +361,7 @@ class CheatMethods:
         as_hardhat: dict[str, Handler] = {
             "hardhat_dropTransaction": self.has_dropped_transaction
         }
-        return {**under_all_names(handlers), **as_hardhat}
+        return {**with_all_prefixes(handlers), **as_hardhat}
 
     # -- accounts
 
@@ -366,9 +373,13 @@ class CheatMethods:
     async def add_balance(self, raw: Any) -> None:
         """Add to an account's balance. Params: [address, wei]."""
         params = Params(raw, 2)
-        at, more = params.address(0), params.quantity(1)
-        balance = await self._chain.read_state(LATEST, lambda view: view.balance(at))
-        await self._edit(at, AccountOverride(balance=min(balance + more, MAX_UINT256)))
+        address, amount = params.address(0), params.quantity(1)
+        balance = await self._chain.read_state(
+            LATEST, lambda view: view.balance(address)
+        )
+        await self._edit(
+            address, AccountOverride(balance=min(balance + amount, MAX_UINT256))
+        )
 
     async def set_code(self, raw: Any) -> None:
         """Replace an account's code. Params: [address, code]."""
@@ -396,17 +407,19 @@ class CheatMethods:
     async def set_token_balance(self, raw: Any) -> None:
         """Set an ERC-20 balance. Params: [account, token, balance]."""
         params = Params(raw, 3)
-        data = BALANCE_OF + params.address(0).rjust(32, b"\0")
-        await self._have_answer(params.address(1), data, params.quantity(2))
+        data = BALANCE_OF_SELECTOR + params.address(0).rjust(32, b"\0")
+        await self._override_getter_result(params.address(1), data, params.quantity(2))
 
     async def set_allowance(self, raw: Any) -> None:
         """Set an ERC-20 allowance. Params: [owner, spender, token, amount]."""
         params = Params(raw, 4)
-        people = (params.address(at).rjust(32, b"\0") for at in (0, 1))
-        data = ALLOWANCE + b"".join(people)
-        await self._have_answer(params.address(2), data, params.quantity(3))
+        address_words = (params.address(at).rjust(32, b"\0") for at in (0, 1))
+        data = ALLOWANCE_SELECTOR + b"".join(address_words)
+        await self._override_getter_result(params.address(2), data, params.quantity(3))
 
-    async def _have_answer(self, token: Address, data: bytes, number: int) -> None:
+    async def _override_getter_result(
+        self, token: Address, data: bytes, number: int
+    ) -> None:
         """Make a token's getter, such as `balanceOf`, return `number`.
 
         This method finds the storage slot behind the getter and overwrites it. `data`
@@ -414,21 +427,21 @@ class CheatMethods:
         enough.
         """
         header, view = await self._chain.state_at(LATEST)
-        env, call = BlockEnv.of(header), Call(ZERO_ADDRESS, token, data)
-        wanted = number.to_bytes(32, "big")
+        env, call = BlockEnv.from_header(header), Call(ZERO_ADDRESS, token, data)
+        expected = number.to_bytes(32, "big")
 
         def find() -> Mapping[Address, AccountOverride] | None:
             result, touched = view.access_list(call, env, {})
-            if result.output == wanted:
+            if result.output == expected:
                 return {}
-            places = ((at, slot) for at, slots in touched for slot in slots)
-            for at, slot in places:
-                change = {at: AccountOverride(state_diff={slot: number})}
-                if view.call(call, env, change).output == wanted:
+            candidates = ((at, slot) for at, slots in touched for slot in slots)
+            for address, slot in candidates:
+                change = {address: AccountOverride(state_diff={slot: number})}
+                if view.call(call, env, change).output == expected:
                     return change
             return None
 
-        change = await self._chain.blocking(find)
+        change = await self._chain.run_blocking(find)
         if change is None:
             raise server_error(
                 f"0x{token.hex()} does not store this value in a single slot"
@@ -436,14 +449,14 @@ class CheatMethods:
         if change:
             await self._chain.edit(change)
 
-    async def _edit(self, at: Address, change: AccountOverride) -> None:
-        await self._chain.edit({at: change})
+    async def _edit(self, address: Address, change: AccountOverride) -> None:
+        await self._chain.edit({address: change})
 
     # -- block environment
 
     async def set_coinbase(self, raw: Any) -> None:
         """Set the fee recipient of future blocks. Params: [address]."""
-        self._set(coinbase=Params(raw, 1).address(0))
+        self._update_environment(coinbase=Params(raw, 1).address(0))
 
     async def set_chain_id(self, raw: Any) -> None:
         """Change the chain id. Params: [id]."""
@@ -459,14 +472,14 @@ class CheatMethods:
         """Set the next block's base fee. Params: [wei per gas]."""
         fee = Params(raw, 1).quantity(0, 2**128 - 1)
         if self._chain.environment.waived_base_fee is None:
-            self._set(next_base_fee=fee)
+            self._update_environment(next_base_fee=fee)
         else:  # A pending zero-fee transaction keeps the next block's base fee at zero.
-            self._set(waived_base_fee=fee)
+            self._update_environment(waived_base_fee=fee)
 
     async def set_prev_randao(self, raw: Any) -> None:
         """Set the next block's prevRandao. Params: [32 bytes]."""
         number = parse_slot(Params(raw, 1).required(0), "prevRandao")
-        self._set(next_prev_randao=Hash32(number.to_bytes(32, "big")))
+        self._update_environment(next_prev_randao=Hash32(number.to_bytes(32, "big")))
 
     async def set_min_gas_price(self, raw: Any) -> None:
         """Always return an error, as anvil does: EIP-1559 has no minimum gas price."""
@@ -482,7 +495,7 @@ class CheatMethods:
         params.required(0)
         self.is_logging = params.flag(0)
 
-    def _set(self, **changes: Any) -> None:
+    def _update_environment(self, **changes: Any) -> None:
         self._chain.environment = replace(self._chain.environment, **changes)
 
     # -- impersonation and the pool
@@ -505,7 +518,7 @@ class CheatMethods:
         """Drop a pending transaction, and return its hash, or null if it is not
         pending. Params: [hash].
         """
-        dropped = self._chain.forget([Params(raw, 1).hash(0)])
+        dropped = self._chain.remove_from_pool([Params(raw, 1).hash(0)])
         return hex_data(dropped[0]) if dropped else None
 
     async def has_dropped_transaction(self, raw: Any) -> bool:
@@ -517,13 +530,15 @@ class CheatMethods:
     async def drop_all(self, raw: Any) -> None:
         """Drop all pending transactions."""
         Params(raw, 0)
-        self._chain.forget([e.info.hash for e in self._chain.pool_content()])
+        self._chain.remove_from_pool([e.info.hash for e in self._chain.pool_content()])
 
     async def drop_of_sender(self, raw: Any) -> None:
         """Drop one sender's pending transactions. Params: [address]."""
         sender = Params(raw, 1).address(0)
         content = self._chain.pool_content()
-        self._chain.forget([e.info.hash for e in content if e.info.sender == sender])
+        self._chain.remove_from_pool(
+            [e.info.hash for e in content if e.info.sender == sender]
+        )
 
     # -- state dumps and metadata
 
@@ -531,7 +546,9 @@ class CheatMethods:
         """Return the accounts of the latest state, in anvil's dump format."""
         Params(raw, 1)
         try:
-            return hex_data(await self._chain.blocking(lambda: dump_state(self._chain)))
+            return hex_data(
+                await self._chain.run_blocking(lambda: dump_state(self._chain))
+            )
         except DumpTooLarge as error:
             raise server_error(str(error)) from None
 
@@ -544,7 +561,7 @@ class CheatMethods:
             dump = await asyncio.to_thread(load_state, data)
         except ValueError as error:
             raise invalid_params(f"not a state dump: {error}") from None
-        await lay_over(self._chain, dump)
+        await merge_dump(self._chain, dump)
         return True
 
     async def metadata(self, raw: Any) -> dict[str, Any]:
@@ -562,7 +579,7 @@ class CheatMethods:
             "forkedNetwork": self._forked_network(),
             "snapshots": {
                 hex(number): [kept.height, self._hash_at(kept.height)]
-                for number, kept in self._snapshots.kept.items()
+                for number, kept in self._snapshots.by_number.items()
             },
         }
 
@@ -577,7 +594,7 @@ class CheatMethods:
         }
 
     def _hash_at(self, height: int) -> str:
-        sealed = self._chain.sealed.at(height)
+        sealed = self._chain.sealed.block_at(height)
         return hex_data(sealed.block.digest) if sealed else "0x"
 
     async def node_info(self, raw: Any) -> dict[str, Any]:
@@ -637,11 +654,11 @@ class ResetMethod:
         self._settings = settings
         self._open = open_fork
         self.on_forked = Topic[ForkSettings]()
-        self.is_kept = False
+        self.is_persistent = False
         """Whether the chain is saved on disk (`--dir`). A saved chain cannot be reset
         to a new fork.
         """
-        self.plain: Callable[[], ForkBase] | None = None
+        self.make_unforked_base: Callable[[], ForkBase] | None = None
         """An optional function that creates a fresh chain that is not a fork.
 
         It is used when a forked chain gets a reset request without the `forking`
@@ -652,41 +669,45 @@ class ResetMethod:
     async def __call__(self, raw: Any) -> None:
         forking = Params(raw, 1).object(0, optional=True).get("forking")
         if not forking:
-            if self.plain and self._chain.forked and not self.is_kept:
-                await self._snapshots.move_to(self.plain())
+            if (
+                self.make_unforked_base
+                and self._chain.forked
+                and not self.is_persistent
+            ):
+                await self._snapshots.switch_base(self.make_unforked_base())
             else:
                 await self._snapshots.reset()
             return
         if not isinstance(forking, dict):
             raise invalid_params("forking must be {jsonRpcUrl, blockNumber}")
-        if self.is_kept:
+        if self.is_persistent:
             raise server_error("a chain with --dir cannot be reset to a new fork")
-        wanted = self._wanted(forking)
+        new_settings = self._requested_fork_settings(forking)
         try:
-            base = await self._open(wanted)
+            base = await self._open(new_settings)
         except (RemoteFailed, ForkRefused) as error:
             raise server_error(str(error)) from None
-        await self._snapshots.move_to(base)
-        self._settings = wanted
-        self.on_forked.publish(wanted)
+        await self._snapshots.switch_base(base)
+        self._settings = new_settings
+        self.on_forked.publish(new_settings)
 
-    def _wanted(self, forking: dict[str, Any]) -> ForkSettings:
-        known, url = self._settings, forking.get("jsonRpcUrl")
+    def _requested_fork_settings(self, forking: dict[str, Any]) -> ForkSettings:
+        current, url = self._settings, forking.get("jsonRpcUrl")
         number, transaction = forking.get("blockNumber"), forking.get("transactionHash")
         start: dict[str, Any] = {}
         if number is not None:
             start["block"] = parse_quantity(number, "block", MAX_UINT64)
         if transaction is not None:
             start["transaction_hash"] = str(transaction)
-        if url is None and known is None:
+        if url is None and current is None:
             raise invalid_params("forking needs a jsonRpcUrl: this chain is not a fork")
         try:
-            if url is None and known is not None:
-                return known.starting(start) if start else known
-            url, named = parse_fork_url(str(url))
-            start = start or {"block": named}
-            if known is not None and known.url == url:
-                return known.starting(start)
+            if url is None and current is not None:
+                return current.with_fork_point(start) if start else current
+            url, url_settings = parse_fork_url(str(url))
+            start = start or {"block": url_settings}
+            if current is not None and current.url == url:
+                return current.with_fork_point(start)
             return ForkSettings(url, **start)
         except ForkRefused as error:
             raise invalid_params(str(error)) from None

@@ -37,7 +37,7 @@ class ClockState:
     """The time that replaces the wall clock while the clock is virtual."""
 
 
-class TimeGoesBack(ValueError):
+class TimestampTooEarly(ValueError):
     """The requested timestamp is too early to follow the latest block."""
 
 
@@ -61,7 +61,7 @@ class DevClock:
         self, now: Callable[[], int] = wall_s, is_shared: bool = False, kind: str = WALL
     ) -> None:
         self._wall, self._kind = now, kind
-        self._least_s = 0 if is_shared else 1
+        self._min_spacing_s = 0 if is_shared else 1
         """Minimum number of seconds between two blocks."""
         self.state = ClockState()
 
@@ -72,7 +72,7 @@ class DevClock:
     def _now(self) -> int:
         return self._wall() if self.state.stopped_s is None else self.state.stopped_s
 
-    def _stop(self, at_s: int) -> None:
+    def _freeze(self, at_s: int) -> None:
         """Turn an AUTO clock that is still running into a virtual one at `at_s`."""
         if self._kind == AUTO and self.state.stopped_s is None:
             self.state = replace(self.state, stopped_s=at_s - self.state.offset_s)
@@ -90,14 +90,14 @@ class DevClock:
             return state.next_s
         if state.step_s is not None:
             return max(parent_s, state.set_s) + state.step_s
-        return max(parent_s + self._least_s, self._now() + state.offset_s)
+        return max(parent_s + self._min_spacing_s, self._now() + state.offset_s)
 
     @property
     def spacing_s(self) -> int:
         """The timestamp difference between blocks mined in quick succession."""
-        return self._least_s if self.state.step_s is None else self.state.step_s
+        return self._min_spacing_s if self.state.step_s is None else self.state.step_s
 
-    def sealed(self, timestamp_s: int) -> None:
+    def on_block_sealed(self, timestamp_s: int) -> None:
         """Record that a block was mined with this timestamp.
 
         If the timestamp was set explicitly, the clock continues from it.
@@ -116,7 +116,7 @@ class DevClock:
         instead. An AUTO clock stops at `parent_s`, so that a pause since the latest
         block does not count.
         """
-        self._stop(parent_s)
+        self._freeze(parent_s)
         now, state = self._now(), self.state
         from_s = max(now + state.offset_s, parent_s)
         state = replace(state, offset_s=from_s + by_s - now, is_moved=True)
@@ -131,27 +131,27 @@ class DevClock:
         """Set the clock to the Unix time `to_s`. Return the number of seconds by which
         the clock moved forward, or 0 if it moved backward.
         """
-        self._stop(self._now() + self.state.offset_s)
+        self._freeze(self._now() + self.state.offset_s)
         now, state = self._now(), self.state
         self.state = ClockState(
             to_s - now, None, state.step_s, to_s, True, state.stopped_s
         )
         return max(0, to_s - now - state.offset_s)
 
-    def go_on_from(self, head_s: int) -> None:
+    def resume_from(self, head_s: int) -> None:
         """Set the clock to `head_s`, and clear any timestamp set for the next block."""
         offset, state = head_s - self._now(), self.state
         self.state = ClockState(offset, None, state.step_s, stopped_s=state.stopped_s)
 
     def set_next(self, to_s: int, parent_s: int) -> None:
-        """Set the timestamp of the next block only. Raises TimeGoesBack."""
-        if to_s < parent_s + self._least_s:
-            least = "above" if self._least_s else "at or above"
-            raise TimeGoesBack(
-                f"timestamp error: {to_s} is not {least} the previous block's "
+        """Set the timestamp of the next block only. Raises TimestampTooEarly."""
+        if to_s < parent_s + self._min_spacing_s:
+            bound_text = "above" if self._min_spacing_s else "at or above"
+            raise TimestampTooEarly(
+                f"timestamp error: {to_s} is not {bound_text} the previous block's "
                 f"{parent_s}"
             )
-        self._stop(parent_s)
+        self._freeze(parent_s)
         self.state = replace(self.state, next_s=to_s, is_moved=True)
 
     def set_step(self, step_s: int | None) -> bool:
@@ -159,6 +159,6 @@ class DevClock:
 
         Return whether a fixed interval was set before this call.
         """
-        had = self.state.step_s is not None
+        had_step = self.state.step_s is not None
         self.state = replace(self.state, step_s=step_s)
-        return had
+        return had_step

@@ -6,14 +6,17 @@ from typing import Any
 
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.devchain.chain import MiningChain
-from chandlery.node.devchain.cheats import PREFIXES
+from chandlery.node.devchain.cheats import METHOD_PREFIXES
 from chandlery.node.rpc.dispatch import Dispatcher, Handler, Methods
 from chandlery.node.rpc.errors import invalid_params
-from chandlery.node.rpc.methods.transactions import not_final, receipt_timeout_ms
+from chandlery.node.rpc.methods.transactions import (
+    receipt_timeout_error,
+    receipt_timeout_ms,
+)
 from chandlery.node.rpc.params import Params
 
 HARDHAT = "hardhat"
-PRIORITY_FEE = "eth_maxPriorityFeePerGas"
+PRIORITY_FEE_METHOD = "eth_maxPriorityFeePerGas"
 ZERO, SHORT_ZERO = "0x0", "0x"
 GAS_LIMIT, METADATA = "setBlockGasLimit", "metadata"
 NUMERIC_METHODS = (
@@ -25,7 +28,7 @@ NUMERIC_METHODS = (
 """
 
 
-def add_hardhat(dispatcher: Dispatcher) -> None:
+def add_hardhat_compat(dispatcher: Dispatcher) -> None:
     """Make the JSON-RPC methods accept and return the same values as Hardhat Network.
 
     For example, Hardhat's network-helpers library sends "0x" for zero. Two further
@@ -41,15 +44,15 @@ def add_hardhat(dispatcher: Dispatcher) -> None:
         return await handler(raw)
 
     async def metadata(handler: Handler, raw: Any) -> dict[str, Any]:
-        found = await handler(raw)
-        return {name: value for name, value in found.items() if value is not None}
+        response = await handler(raw)
+        return {name: value for name, value in response.items() if value is not None}
 
     for name in NUMERIC_METHODS:
-        every = dispatcher.handlers([prefix + name for prefix in PREFIXES])
+        every = dispatcher.handlers([prefix + name for prefix in METHOD_PREFIXES])
         dispatcher.extend(
             {at: partial(with_numbers, name, handler) for at, handler in every.items()}
         )
-    every = dispatcher.handlers([prefix + METADATA for prefix in PREFIXES])
+    every = dispatcher.handlers([prefix + METADATA for prefix in METHOD_PREFIXES])
     dispatcher.extend({at: partial(metadata, handler) for at, handler in every.items()})
 
 
@@ -59,15 +62,15 @@ class DevMethods:
     def __init__(self, chain: MiningChain, dispatcher: Dispatcher) -> None:
         self._chain, self._dispatcher = chain, dispatcher
         self._send, self._receipt, self._tip = dispatcher.handlers(
-            ["eth_sendTransaction", "eth_getTransactionReceipt", PRIORITY_FEE]
+            ["eth_sendTransaction", "eth_getTransactionReceipt", PRIORITY_FEE_METHOD]
         ).values()
 
-    def table(self) -> Methods:
+    def method_table(self) -> Methods:
         """Return the handlers by method name."""
         return {
             "eth_sendTransactionSync": self.send_sync,
             "rpc_modules": self.modules,
-            PRIORITY_FEE: self.priority_fee,
+            PRIORITY_FEE_METHOD: self.priority_fee,
         }
 
     async def send_sync(self, raw: Any) -> Any:
@@ -83,7 +86,7 @@ class DevMethods:
                     await mined.wait()
                     mined.clear()
         except TimeoutError:
-            raise not_final(sent, timeout_ms) from None
+            raise receipt_timeout_error(sent, timeout_ms) from None
         finally:
             stop()
         return receipt
@@ -107,13 +110,13 @@ class DevMethods:
         return hex(tip)
 
 
-NAMING_BLOCKS = ("eth_", "debug_", "trace_")
-EPOCHS = {"safe": 1, "finalized": 2}
+BLOCK_TAG_METHOD_PREFIXES = ("eth_", "debug_", "trace_")
+TAG_LAG_EPOCHS = {"safe": 1, "finalized": 2}
 """Number of epochs by which each block tag lags the head."""
 EARLIEST = "earliest"
 
 
-def add_tags(chain: MiningChain, dispatcher: Dispatcher, slots: int) -> None:
+def add_block_tags(chain: MiningChain, dispatcher: Dispatcher, slots: int) -> None:
     """Wrap the JSON-RPC methods to resolve the block tags `earliest`, `safe` and
     `finalized`.
 
@@ -123,27 +126,33 @@ def add_tags(chain: MiningChain, dispatcher: Dispatcher, slots: int) -> None:
     block is final.
     """
 
-    def plain(value: Any) -> Any:
+    def resolve_tags(value: Any) -> Any:
         if isinstance(value, dict):
-            return {name: plain(item) for name, item in value.items()}
+            return {name: resolve_tags(item) for name, item in value.items()}
         # On a fork, leave "earliest" for the upstream node to resolve.
         if value == EARLIEST and chain.forked is None:
             return hex(chain.sealed.first)
-        if not slots or not isinstance(value, str) or value not in EPOCHS:
+        if not slots or not isinstance(value, str) or value not in TAG_LAG_EPOCHS:
             return value
-        height = chain.head.number - EPOCHS[value] * slots
+        height = chain.head.number - TAG_LAG_EPOCHS[value] * slots
         return hex(max(chain.sealed.first, height))
 
-    async def answer(handler: Handler, raw: Any) -> Any:
-        return await handler(list(map(plain, raw)) if isinstance(raw, list) else raw)
+    async def handle(handler: Handler, raw: Any) -> Any:
+        return await handler(
+            list(map(resolve_tags, raw)) if isinstance(raw, list) else raw
+        )
 
-    names = [name for name in dispatcher.methods if name.startswith(NAMING_BLOCKS)]
+    names = [
+        name
+        for name in dispatcher.methods
+        if name.startswith(BLOCK_TAG_METHOD_PREFIXES)
+    ]
     handlers = dispatcher.handlers(names)
-    dispatcher.extend({name: partial(answer, each) for name, each in handlers.items()})
+    dispatcher.extend({name: partial(handle, each) for name, each in handlers.items()})
 
 
 BEACON_ROOTS = "BEACON_ROOTS_ADDRESS"
-KZG = 10
+KZG_PRECOMPILE = 10
 """The address of the KZG precompile, from the Cancun hard fork. Precompiles at higher
 addresses come from later hard forks.
 """
@@ -156,7 +165,7 @@ class HardforkMethods:
         self._fork = fork
         self._config = config
 
-    def table(self) -> Methods:
+    def method_table(self) -> Methods:
         """Return the handlers by method name."""
         return {} if self._fork >= Hardfork.PRAGUE else {"eth_config": self.config}
 
@@ -164,10 +173,10 @@ class HardforkMethods:
         answer = await self._config(raw)
         current = answer["current"]
         precompiles, contracts = current["precompiles"], current["systemContracts"]
-        last = KZG if self._fork == Hardfork.CANCUN else KZG - 1
-        kept = (BEACON_ROOTS,) if self._fork == Hardfork.CANCUN else ()
+        last = KZG_PRECOMPILE if self._fork == Hardfork.CANCUN else KZG_PRECOMPILE - 1
+        system_contracts = (BEACON_ROOTS,) if self._fork == Hardfork.CANCUN else ()
         changed = {
             "precompiles": {n: a for n, a in precompiles.items() if int(a, 16) <= last},
-            "systemContracts": {name: contracts[name] for name in kept},
+            "systemContracts": {name: contracts[name] for name in system_contracts},
         }
         return {**answer, "current": {**current, **changed}}

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import orjson
 
 from chandlery.common.documents import parse_json, read_bytes
-from chandlery.common.showing import shown_error
+from chandlery.common.showing import format_redacted_error
 from chandlery.node.chain.genesis import GenesisAccount
 from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.execution.executor import AccountOverride
@@ -25,7 +25,7 @@ from chandlery.node.primitives.types import Address, address
 from chandlery.node.rpc.params import MAX_UINT64, MAX_UINT256
 
 GZIP_MAGIC = b"\x1f\x8b"
-PACKING_LEVEL = 1
+GZIP_LEVEL = 1
 """The gzip level. Higher levels take three times as long and save only 5 %."""
 MAX_DUMP_BYTES = 256_000_000
 """Maximum size of the unpacked JSON, enough for two million accounts or slots."""
@@ -33,15 +33,15 @@ MAX_PACKED_BYTES = 125_000_000
 """Maximum size of a gzipped dump. In a JSON-RPC request the dump is hex-encoded, so it
 takes twice this size.
 """
-SPARE_VALUES = 1_000_000
+BASE_VALUE_ALLOWANCE = 1_000_000
 MIN_BYTES_PER_VALUE = 16
-"""Limits the number of JSON values in a state dump. The maximum is SPARE_VALUES plus
-the dump's size divided by MIN_BYTES_PER_VALUE.
+"""Limits the number of JSON values in a state dump. The maximum is BASE_VALUE_ALLOWANCE
+plus the dump's size divided by MIN_BYTES_PER_VALUE.
 
 The limit bounds the memory used for parsing. For example, an empty list takes two bytes
 in JSON but seventy bytes in memory.
 """
-MAX_TIME = 2**43
+MAX_TIMESTAMP = 2**43
 MAX_BLOCKS_TO_DUMP = 10_000
 
 
@@ -91,7 +91,7 @@ def dump_state(chain: MiningChain) -> bytes:
         "historical_states": None,
     }
     text = orjson.dumps(document)
-    packed = gzip.compress(text, PACKING_LEVEL)
+    packed = gzip.compress(text, GZIP_LEVEL)
     if len(text) > MAX_DUMP_BYTES or len(packed) > MAX_PACKED_BYTES:
         raise DumpTooLarge(
             f"the state is too large for a dump ({len(text):,} bytes of JSON, at most "
@@ -100,7 +100,7 @@ def dump_state(chain: MiningChain) -> bytes:
     return packed
 
 
-class Dump(NamedTuple):
+class StateDump(NamedTuple):
     """A parsed dump: its accounts as overrides, its height and its timestamp."""
 
     accounts: dict[Address, AccountOverride]
@@ -108,7 +108,7 @@ class Dump(NamedTuple):
     timestamp_s: int
 
 
-async def lay_over(chain: MiningChain, dump: Dump) -> None:
+async def merge_dump(chain: MiningChain, dump: StateDump) -> None:
     """Merge a dump's accounts into the latest state.
 
     If the chain is at most MAX_BLOCKS_TO_DUMP blocks below the dump's height, empty
@@ -118,7 +118,7 @@ async def lay_over(chain: MiningChain, dump: Dump) -> None:
     missing = dump.height - chain.head.number
     if 0 < missing <= MAX_BLOCKS_TO_DUMP:
         await chain.mine(missing, is_empty=True)
-    await chain.lay_over(dump.accounts)
+    await chain.merge_accounts(dump.accounts)
     if dump.timestamp_s >= chain.next_env().timestamp:
         chain.clock.set_time(dump.timestamp_s + 1)
 
@@ -129,7 +129,7 @@ async def load_file(chain: MiningChain, path: Path) -> None:
         dump = load_state(read_bytes(path, MAX_DUMP_BYTES))
     except ValueError as error:
         raise StateFileError(f"{path} is not a state dump: {error}") from None
-    await lay_over(chain, dump)
+    await merge_dump(chain, dump)
 
 
 async def dump_file(chain: MiningChain, path: Path) -> None:
@@ -137,16 +137,16 @@ async def dump_file(chain: MiningChain, path: Path) -> None:
 
     Raises StateFileError.
     """
-    beside = path.with_name(f"{path.name}.new")
+    temp_path = path.with_name(f"{path.name}.new")
     try:
-        packed = await chain.blocking(lambda: dump_state(chain))
-        beside.write_bytes(gzip.decompress(packed))
-        beside.replace(path)
+        packed = await chain.run_blocking(lambda: dump_state(chain))
+        temp_path.write_bytes(gzip.decompress(packed))
+        temp_path.replace(path)
     except (OSError, DumpTooLarge) as error:
         raise StateFileError(f"{path} cannot be written: {error}") from None
 
 
-def load_state(data: bytes) -> Dump:
+def load_state(data: bytes) -> StateDump:
     """Parse a dump, gzipped or not. Raises ValueError."""
     document = parse_json(_unpack(data), "its JSON")
     if not isinstance(document, dict) or not isinstance(document.get("accounts"), dict):
@@ -158,33 +158,35 @@ def load_state(data: bytes) -> Dump:
     if height is None:  # Older anvil dumps lack `best_block_number`.
         height = block.get("number", 0)
     try:
-        return Dump(
+        return StateDump(
             {
-                address(bytes.fromhex(at.removeprefix("0x"))): _account(account)
+                address(bytes.fromhex(at.removeprefix("0x"))): _parse_account(account)
                 for at, account in document["accounts"].items()
             },
-            _int(height),
-            _int(block.get("timestamp", 0), MAX_TIME),
+            _parse_int(height),
+            _parse_int(block.get("timestamp", 0), MAX_TIMESTAMP),
         )
     except (KeyError, TypeError, AttributeError) as error:
         raise ValueError(
-            f"an account or its block is malformed: {shown_error(error)}"
+            f"an account or its block is malformed: {format_redacted_error(error)}"
         ) from None
 
 
-def _account(account: Mapping[str, Any]) -> AccountOverride:
+def _parse_account(account: Mapping[str, Any]) -> AccountOverride:
     storage = account.get("storage") or {}
     return AccountOverride(
-        balance=_int(account["balance"]),
-        nonce=_int(account["nonce"], MAX_UINT64 - 1),
+        balance=_parse_int(account["balance"]),
+        nonce=_parse_int(account["nonce"], MAX_UINT64 - 1),
         code=bytes.fromhex((account.get("code") or "0x").removeprefix("0x")),
-        state_diff={_int(slot): _int(value) for slot, value in storage.items()},
+        state_diff={
+            _parse_int(slot): _parse_int(value) for slot, value in storage.items()
+        },
     )
 
 
-def _int(value: str | int, most: int = MAX_UINT256) -> int:
+def _parse_int(value: str | int, maximum: int = MAX_UINT256) -> int:
     number = value if isinstance(value, int) else int(value, 0)
-    if not 0 <= number <= most:
+    if not 0 <= number <= maximum:
         raise ValueError("a number is out of range")
     return number
 
@@ -200,6 +202,6 @@ def _unpack(data: bytes) -> bytes:
     if len(text) > MAX_DUMP_BYTES:
         raise ValueError(f"it is larger than {MAX_DUMP_BYTES:,} bytes")
     values = sum(map(text.count, (b",", b"[", b"{")))
-    if values > SPARE_VALUES + len(text) // MIN_BYTES_PER_VALUE:
+    if values > BASE_VALUE_ALLOWANCE + len(text) // MIN_BYTES_PER_VALUE:
         raise ValueError(f"it has too many values ({values:,} in {len(text):,} bytes)")
     return text

@@ -20,18 +20,22 @@ from chandlery.node.execution.executor import (
     Call,
     CallResult,
     Overrides,
-    Scratch,
+    ScratchState,
     StateView,
     TracerConfig,
 )
-from chandlery.node.rpc.call_arguments import FEES, PreparedCall, raise_on_failure
+from chandlery.node.rpc.call_arguments import (
+    EIP1559_FEE_FIELDS,
+    PreparedCall,
+    raise_on_failure,
+)
 from chandlery.node.rpc.errors import server_error
 from chandlery.node.rpc.methods.state import StateMethods
 from chandlery.node.rpc.params import MAX_UINT256, BlockId, Params
-from chandlery.node.rpc.signing import SUGGESTED_PRIORITY_FEE_WEI, fill
+from chandlery.node.rpc.signing import SUGGESTED_PRIORITY_FEE_WEI, fill_transaction
 
 
-def at_gas_price(
+def with_gas_price(
     view: StateView, call: Call, overrides: Overrides, price: int
 ) -> tuple[Call, Overrides]:
     """Return `call` with a gas price in wei, and overrides that pay for its gas.
@@ -39,12 +43,14 @@ def at_gas_price(
     A call whose sender lacks the value stays unchanged, so that its error shows the
     real balance. This function may block on a fork.
     """
-    given = overrides.get(call.sender) or AccountOverride()
-    balance = view.balance(call.sender) if given.balance is None else given.balance
+    override = overrides.get(call.sender) or AccountOverride()
+    balance = (
+        view.balance(call.sender) if override.balance is None else override.balance
+    )
     if balance < call.value:
         return call, overrides
     cost = call.gas * price + len(call.blob_hashes) * GAS_PER_BLOB * call.blob_fee
-    funded = replace(given, balance=min(balance + cost, MAX_UINT256))
+    funded = replace(override, balance=min(balance + cost, MAX_UINT256))
     return replace(call, gas_price=price), {**overrides, call.sender: funded}
 
 
@@ -56,26 +62,26 @@ class PricedView:
 
     def call(self, call: Call, env: BlockEnv, overrides: Overrides) -> CallResult:
         """Run a call and discard its changes."""
-        call, overrides = at_gas_price(self._view, call, overrides, self._price)
+        call, overrides = with_gas_price(self._view, call, overrides, self._price)
         return self._view.call(call, env, overrides)
 
     def trace_call(
         self, call: Call, env: BlockEnv, overrides: Overrides, tracer: TracerConfig
     ) -> Any:
         """Return a call's trace in geth's format. Raises TraceError."""
-        call, overrides = at_gas_price(self._view, call, overrides, self._price)
+        call, overrides = with_gas_price(self._view, call, overrides, self._price)
         return self._view.trace_call(call, env, overrides, tracer)
 
     def estimate_gas(
         self, call: Call, env: BlockEnv, overrides: Overrides
     ) -> int | CallResult:
         """Return the lowest sufficient gas limit, or else the failed result."""
-        trials = _Trials(self, env, overrides, self._view.scratch(env).max_gas)
-        return estimate_gas(cast("Scratch", trials), replace(call, gas_price=0))
+        trials = _EstimateScratch(self, env, overrides, self._view.scratch(env).max_gas)
+        return estimate_gas(cast("ScratchState", trials), replace(call, gas_price=0))
 
 
-class _Trials:
-    """The part of `Scratch` that a gas estimate uses. Every run starts afresh."""
+class _EstimateScratch:
+    """The part of `ScratchState` that a gas estimate uses. Every run starts afresh."""
 
     def __init__(
         self, view: PricedView, env: BlockEnv, overrides: Overrides, max_gas: int
@@ -83,14 +89,14 @@ class _Trials:
         self._view, self._env, self._overrides = view, env, overrides
         self.max_gas = max_gas
 
-    def copy(self) -> "_Trials":
+    def copy(self) -> "_EstimateScratch":
         return self
 
     def run(self, call: Call) -> CallResult:
         return self._view.call(call, self._env, self._overrides)
 
 
-def gas_price_of(tx: Transaction, env: BlockEnv) -> int:
+def simulation_gas_price(tx: Transaction, env: BlockEnv) -> int:
     """Return the gas price at which to simulate a transaction, in wei.
 
     It is at least the base fee, because the pool reports an offer that is too low.
@@ -101,22 +107,25 @@ def gas_price_of(tx: Transaction, env: BlockEnv) -> int:
 async def fill_with_fees(
     chain: MiningChain, request: Mapping[str, Any], gas_cap: int
 ) -> Transaction:
-    """Complete a transaction like `fill`, but estimate its gas at its own fees.
+    """Complete a transaction like `fill_transaction`, but estimate its gas at its own
+    fees.
 
     Raises RpcError.
     """
     if request.get("gas") is None:
-        call, tx = await fill(chain, {**request, "gas": hex(gas_cap)}, gas_cap)
-        env, view = await chain.state_to_come(call.sender)
+        call, tx = await fill_transaction(
+            chain, {**request, "gas": hex(gas_cap)}, gas_cap
+        )
+        env, view = await chain.next_state_for(call.sender)
         if call.blob_hashes:
             call = replace(call, blob_fee=chain.blob_base_fee(env.excess_blob_gas))
-        priced = PricedView(view, gas_price_of(tx, env))
-        gas = await chain.blocking(lambda: priced.estimate_gas(call, env, {}))
+        priced = PricedView(view, simulation_gas_price(tx, env))
+        gas = await chain.run_blocking(lambda: priced.estimate_gas(call, env, {}))
         if isinstance(gas, CallResult):
             raise_on_failure(gas)
             raise server_error("gas required exceeds allowance")
         request = {**request, "gas": hex(gas)}
-    _, tx = await fill(chain, request, gas_cap)
+    _, tx = await fill_transaction(chain, request, gas_cap)
     return tx
 
 
@@ -129,22 +138,32 @@ class PricedCalls(StateMethods):
     prices_calls = False
     """Whether eth_call also sees those fees, instead of zero as in geth."""
 
-    async def _asked(self, raw: Any) -> PreparedCall:
+    async def _prepare_from_params(self, raw: Any) -> PreparedCall:
         params = Params(raw, 4)
-        prepare = self._prepare if self.prices_calls else super()._prepare
+        prepare = self._prepare_call if self.prices_calls else super()._prepare_call
         return await prepare(params, params.block(1))
 
-    async def _prepare(self, params: Params, block_id: BlockId | None) -> PreparedCall:
-        asked, request = await super()._prepare(params, block_id), params.object(0)
-        if any(request.get(name) is not None for name in ("gasPrice", FEES[0])):
-            return asked
-        chain, env = self._chain, asked.env
+    async def _prepare_call(
+        self, params: Params, block_id: BlockId | None
+    ) -> PreparedCall:
+        prepared_call, request = (
+            await super()._prepare_call(params, block_id),
+            params.object(0),
+        )
+        if any(
+            request.get(name) is not None
+            for name in ("gasPrice", EIP1559_FEE_FIELDS[0])
+        ):
+            return prepared_call
+        chain, env = self._chain, prepared_call.env
         overridden = params.object(3, optional=True).keys()
         is_latest = block_id is not None and block_id.tag == "latest"
         if is_latest and overridden.isdisjoint(("baseFee", "baseFeePerGas")):
             env = replace(env, base_fee_per_gas=chain.rules.base_fee_after(chain.head))
-        view = PricedView(asked.view, env.base_fee_per_gas + SUGGESTED_PRIORITY_FEE_WEI)
-        return asked._replace(view=cast("StateView", view), env=env)
+        view = PricedView(
+            prepared_call.view, env.base_fee_per_gas + SUGGESTED_PRIORITY_FEE_WEI
+        )
+        return prepared_call._replace(view=cast("StateView", view), env=env)
 
     async def trace(self, raw: Any, is_estimate: bool, tracer: TracerConfig) -> Any:
         """Trace the call that eth_call or eth_estimateGas runs for the parameters
@@ -153,12 +172,12 @@ class PricedCalls(StateMethods):
         if is_estimate:
             params = Params(raw, 4)
             block_id = None if params.raw(1) is None else params.block(1)
-            asked = await self._prepare(params, block_id)
+            prepared_call = await self._prepare_call(params, block_id)
         else:
-            asked = await self._asked(raw)
+            prepared_call = await self._prepare_from_params(raw)
         try:
-            return await self._chain.blocking(
-                lambda: asked.view.trace_call(*asked.arguments, tracer)
+            return await self._chain.run_blocking(
+                lambda: prepared_call.view.trace_call(*prepared_call.arguments, tracer)
             )
         except ValueError as error:
             raise server_error(str(error)) from None

@@ -8,8 +8,8 @@ avoid that, the upstream node is asked for the call's access list, and the liste
 are fetched together.
 
 These operations may block on the network, so they go through `Chain.read` and
-`Chain.blocking`. Short reads usually find their state cached, so they are first tried
-on the event loop (`at_once`).
+`Chain.run_blocking`. Short reads usually find their state cached, so they are first
+tried on the event loop (`try_without_fetch`).
 """
 
 import asyncio
@@ -24,29 +24,29 @@ from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.transaction import TxInfo, decode_transaction
 from chandlery.node.devchain.blocks import ForkBase
-from chandlery.node.devchain.fork_client import Failure, OriginClient, Question
+from chandlery.node.devchain.fork_client import OriginClient, RpcFailure, RpcRequest
 from chandlery.node.devchain.fork_origin import Origin
 from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.execution.dev import (
     DevExecutor,
+    FetchedRemoteState,
     ForkedExecutor,
-    Known,
-    Missing,
+    MissingRemoteState,
     RemoteFailed,
 )
 from chandlery.node.execution.executor import (
-    BEACON_ROOTS,
-    CONSOLIDATIONS,
-    HISTORY,
-    WITHDRAWALS,
+    BEACON_ROOTS_CONTRACT,
+    CONSOLIDATIONS_CONTRACT,
+    HISTORY_CONTRACT,
+    WITHDRAWALS_CONTRACT,
     AccountOverride,
     AccountProof,
     BlockEnv,
     BuildLimits,
     BuiltBlock,
     Call,
-    Executed,
-    Scratch,
+    ExecutionResult,
+    ScratchState,
     StateView,
 )
 from chandlery.node.execution.select import open_forked_executor
@@ -54,7 +54,7 @@ from chandlery.node.primitives.types import Address, Hash32
 
 T = TypeVar("T")
 
-REQUESTS = (WITHDRAWALS, CONSOLIDATIONS)
+REQUEST_CONTRACTS = (WITHDRAWALS_CONTRACT, CONSOLIDATIONS_CONTRACT)
 REQUEST_SLOTS = range(4)
 RING_SLOTS = 8_191
 PREFETCH_ATTEMPT = 2
@@ -64,8 +64,8 @@ A call is retried for as long as it lacks upstream state. Most calls need only t
 fetches: one for code and one for storage slots. For a call that needs more, the
 upstream node is asked for the call's access list.
 """
-METHOD = "eth_createAccessList"
-MAX_REFUSALS = 3
+PREFETCH_METHOD = "eth_createAccessList"
+MAX_PREFETCH_FAILURES = 3
 """After this many consecutive failures of `eth_createAccessList`, the upstream node is
 no longer asked for access lists.
 """
@@ -84,8 +84,8 @@ class FetchingExecutor:
     def __init__(self, inner: ForkedExecutor, origin: Origin) -> None:
         self._inner = inner
         self.origin = origin
-        self._learning = threading.Lock()
-        self._learned = 0
+        self._update_lock = threading.Lock()
+        self._state_version = 0
         """A version counter for the fetched state. It is incremented before and after
         each addition to that state. If the counter changes during an operation, the
         operation is retried.
@@ -93,40 +93,42 @@ class FetchingExecutor:
         self._accounts: set[Address] = set()
         self._slots: set[tuple[Address, int]] = set()
         self._prefetch = AccessListPrefetch(origin)
-        self._hurried: int | None = None
-        """The id of the event loop's thread while the method `at_once` runs an
-        operation without network I/O. None at all other times.
+        self._no_fetch_thread_id: int | None = None
+        """The id of the event loop's thread while the method `try_without_fetch` runs
+        an operation without network I/O. None at all other times.
         """
-        self._learn(origin.remembered())
+        self._add_remote_state(origin.cached_state())
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)
 
     def prepare(self, accounts: Sequence[Address]) -> None:
         """Fetch `accounts` and the system contracts. Blocks on network I/O."""
-        named = dict.fromkeys((*accounts, BEACON_ROOTS, HISTORY, *REQUESTS))
-        slots = tuple((at, slot) for at in REQUESTS for slot in REQUEST_SLOTS)
-        self._fetch(Missing(tuple(named), slots))
+        addresses = dict.fromkeys(
+            (*accounts, BEACON_ROOTS_CONTRACT, HISTORY_CONTRACT, *REQUEST_CONTRACTS)
+        )
+        slots = tuple((at, slot) for at in REQUEST_CONTRACTS for slot in REQUEST_SLOTS)
+        self._fetch(MissingRemoteState(tuple(addresses), slots))
 
-    def _fetch(self, missing: Missing) -> None:
-        known = Known()
+    def _fetch(self, missing: MissingRemoteState) -> None:
+        fetched = FetchedRemoteState()
         try:
-            known = self.origin.fetch(missing)
+            fetched = self.origin.fetch(missing)
         finally:
-            # Call `_learn` even if the fetch failed, because it clears the executor's
-            # list of missing state. A leftover list would make the next operation fail
-            # too.
-            self._learn(known)
+            # Call `_add_remote_state` even if the fetch failed, because it clears the
+            # executor's list of missing state. A leftover list would make the next
+            # operation fail too.
+            self._add_remote_state(fetched)
 
-    def _learn(self, known: Known) -> None:
-        with self._learning:
-            self._learned += 1
-            self._inner.learn(known)
-            self._accounts.update(known.accounts)
-            self._slots.update(known.slots)
-            self._learned += 1
+    def _add_remote_state(self, fetched: FetchedRemoteState) -> None:
+        with self._update_lock:
+            self._state_version += 1
+            self._inner.add_remote_state(fetched)
+            self._accounts.update(fetched.accounts)
+            self._slots.update(fetched.slots)
+            self._state_version += 1
 
-    def settled(
+    def run_with_fetching(
         self,
         run: Callable[[], T],
         calls: Callable[[], Sequence[Call]] = tuple,
@@ -139,16 +141,16 @@ class FetchingExecutor:
         prefetched. `undo` discards the result of an incomplete attempt. Blocks on
         network I/O. Raises RemoteFailed.
         """
-        if self._hurried == threading.get_ident():
+        if self._no_fetch_thread_id == threading.get_ident():
             return run()
-        for turn in count():
-            learned, failure = self._learned, None
+        for attempt in count():
+            learned, failure = self._state_version, None
             try:
                 result = run()
             except Exception as error:  # Re-raised below, unless state was missing.
                 failure = error
-            missing = self._inner.missing()
-            if not missing and learned == self._learned:
+            missing = self._inner.missing_state()
+            if not missing and learned == self._state_version:
                 if failure is not None:
                     raise failure
                 return result
@@ -156,26 +158,26 @@ class FetchingExecutor:
                 undo(result)
             if missing:
                 self._fetch(missing)
-            if turn == PREFETCH_ATTEMPT:
+            if attempt == PREFETCH_ATTEMPT:
                 self._fetch_touched(calls())
         raise AssertionError("the loop has no end")
 
-    def at_once(
+    def try_without_fetch(
         self, work: Callable[[], T], undo: Callable[[T], object] | None = None
     ) -> tuple[T] | None:
         """Run `work` without fetching, and return its result in a 1-tuple.
 
         If upstream state was missing, pass the result to `undo` and return None.
         """
-        learned, failure = self._learned, None
-        self._hurried = threading.get_ident()
+        learned, failure = self._state_version, None
+        self._no_fetch_thread_id = threading.get_ident()
         try:
             result = work()
         except Exception as error:  # Re-raised below, unless state was missing.
             failure = error
         finally:
-            self._hurried = None
-        if self._inner.missing() or learned != self._learned:
+            self._no_fetch_thread_id = None
+        if self._inner.missing_state() or learned != self._state_version:
             if failure is None and undo is not None:
                 undo(result)
             return None
@@ -184,41 +186,46 @@ class FetchingExecutor:
         return (result,)
 
     def _fetch_touched(self, calls: Sequence[Call]) -> None:
-        touched = self._prefetch.touched_by(calls)
+        touched = self._prefetch.fetch_access_lists(calls)
         accounts = tuple(at for at in touched.accounts if at not in self._accounts)
         slots = tuple(place for place in touched.slots if place not in self._slots)
         if accounts or slots:
-            self._fetch(Missing(accounts, slots))
+            self._fetch(MissingRemoteState(accounts, slots))
 
-    def calls_of(self, raws: Sequence[bytes]) -> list[Call]:
+    def top_level_calls(self, raws: Sequence[bytes]) -> list[Call]:
         """Return the top-level call of each valid transaction."""
-        found = []
-        for raw, info in zip(raws, self._inner.recover(raws), strict=True):
+        calls = []
+        for raw, info in zip(raws, self._inner.recover_senders(raws), strict=True):
             if isinstance(info, TxInfo):
                 tx = decode_transaction(raw)
-                found.append(Call(info.sender, tx.to, tx.data, tx.value))
-        return found
+                calls.append(Call(info.sender, tx.to, tx.data, tx.value))
+        return calls
 
-    def open_block(self, number: int, timestamp: int) -> None:
+    def prefill_system_slots(self, number: int, timestamp: int) -> None:
         """Avoid fetching the system contract slots that a new block overwrites.
 
         Two system contracts store recent block hashes and beacon roots. Each block
         overwrites some of their slots before any transaction runs. Nothing reads the
         old values, so this method records them as zero.
         """
-        at = timestamp % RING_SLOTS
-        ring = {(HISTORY, (number + self._inner.number_ahead - 1) % RING_SLOTS): 0}
-        ring |= {(BEACON_ROOTS, at): 0, (BEACON_ROOTS, at + RING_SLOTS): 0}
+        ring_index = timestamp % RING_SLOTS
+        ring = {
+            (HISTORY_CONTRACT, (number + self._inner.number_ahead - 1) % RING_SLOTS): 0
+        }
+        ring |= {
+            (BEACON_ROOTS_CONTRACT, ring_index): 0,
+            (BEACON_ROOTS_CONTRACT, ring_index + RING_SLOTS): 0,
+        }
         if not ring.keys() <= self._slots:
-            self._learn(Known(slots=ring))
+            self._add_remote_state(FetchedRemoteState(slots=ring))
 
-    def built_at_once(
+    def build_without_fetch(
         self, number: int, timestamp: int, build: Callable[[], BuiltBlock]
     ) -> BuiltBlock | None:
         """Build a block without fetching; return None if state is missing."""
-        self.open_block(number, timestamp)
-        found = self.at_once(build, self._drop)
-        return found[0] if found else None
+        self.prefill_system_slots(number, timestamp)
+        inline_result = self.try_without_fetch(build, self._drop)
+        return inline_result[0] if inline_result else None
 
     def _drop(self, built: BuiltBlock) -> None:
         self._inner.discard(built.executed.digest)
@@ -226,20 +233,20 @@ class FetchingExecutor:
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
-        self.open_block(env.number, env.timestamp)
-        return self.settled(
+        self.prefill_system_slots(env.number, env.timestamp)
+        return self.run_with_fetching(
             lambda: self._inner.build(parent, env, raws, limits),
-            lambda: self.calls_of(raws),
+            lambda: self.top_level_calls(raws),
             undo=self._drop,
         )
 
-    def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
+    def execute(self, block: bytes, time_ms: int | None = None) -> ExecutionResult:
         decoded = Block.decode(block)
         header = decoded.header
-        self.open_block(header.number, header.timestamp)
-        return self.settled(
+        self.prefill_system_slots(header.number, header.timestamp)
+        return self.run_with_fetching(
             lambda: self._inner.execute(block, time_ms),
-            lambda: self.calls_of(decoded.transactions),
+            lambda: self.top_level_calls(decoded.transactions),
             undo=lambda executed: self._inner.discard(executed.digest),
         )
 
@@ -253,19 +260,19 @@ class FetchingExecutor:
     def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
         view = self._inner.view(self._inner.head[1])
 
-        def replaced() -> None:
+        def fetch_old_values() -> None:
             """Fetch the old account values, which are needed to undo the edit."""
             view.accounts(list(changes))
-            for at, change in changes.items():
+            for address, change in changes.items():
                 for slot in change.state_diff:
-                    view.slot(at, slot)
+                    view.slot(address, slot)
 
-        self.settled(replaced)
+        self.run_with_fetching(fetch_old_values)
         self._inner.edit(changes)
 
     def dump(self) -> Any:
         """Return the accounts that have changed since the fork."""
-        return self.settled(self._inner.dump)
+        return self.run_with_fetching(self._inner.dump)
 
 
 class FetchingView:
@@ -277,10 +284,12 @@ class FetchingView:
     def __getattr__(self, name: str) -> Callable[..., Any]:
         method = getattr(self._inner, name)
 
-        def settled(*given: Any) -> Any:
-            return self._executor.settled(lambda: method(*given), lambda: _calls(given))
+        def call_with_fetching(*args: Any) -> Any:
+            return self._executor.run_with_fetching(
+                lambda: method(*args), lambda: _filter_calls(args)
+            )
 
-        return settled
+        return call_with_fetching
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
         """Always raise RemoteFailed: state in locally mined blocks has no verifiable
@@ -296,46 +305,48 @@ class FetchingView:
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> tuple[BuiltBlock, StateView]:
-        self._executor.open_block(env.number, env.timestamp)
-        built, after = self._executor.settled(
+        self._executor.prefill_system_slots(env.number, env.timestamp)
+        built, after = self._executor.run_with_fetching(
             lambda: self._inner.build(parent, env, raws, limits),
-            lambda: self._executor.calls_of(raws),
+            lambda: self._executor.top_level_calls(raws),
         )
         return built, cast("StateView", FetchingView(self._executor, after))
 
 
 class FetchingScratch:
-    """A temporary, writable copy of the state (`Scratch`) that fetches missing state
-    from the upstream node and retries.
+    """A temporary, writable copy of the state (`ScratchState`) that fetches missing
+    state from the upstream node and retries.
 
     Each attempt runs on its own copy, so an incomplete attempt leaves no changes.
     """
 
-    def __init__(self, executor: FetchingExecutor, inner: Scratch) -> None:
+    def __init__(self, executor: FetchingExecutor, inner: ScratchState) -> None:
         self._executor, self._inner = executor, inner
         self.max_gas = inner.max_gas
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
-        def settled(*given: Any) -> Any:
-            def run() -> tuple[Any, Scratch]:
+        def call_with_fetching(*args: Any) -> Any:
+            def run() -> tuple[Any, ScratchState]:
                 tried = self._inner.copy()
-                return getattr(tried, name)(*given), tried
+                return getattr(tried, name)(*args), tried
 
-            result, self._inner = self._executor.settled(run, lambda: _calls(given))
+            result, self._inner = self._executor.run_with_fetching(
+                run, lambda: _filter_calls(args)
+            )
             return result
 
-        return settled
+        return call_with_fetching
 
     def begin_block(self, env: BlockEnv, *others: Hash32) -> None:
-        self._executor.open_block(env.number, env.timestamp)
+        self._executor.prefill_system_slots(env.number, env.timestamp)
         self.__getattr__("begin_block")(env, *others)
 
     def copy(self) -> "FetchingScratch":
         return FetchingScratch(self._executor, self._inner.copy())
 
 
-def _calls(given: Sequence[Any]) -> list[Call]:
-    return [value for value in given if isinstance(value, Call)]
+def _filter_calls(call_args: Sequence[Any]) -> list[Call]:
+    return [value for value in call_args if isinstance(value, Call)]
 
 
 class AccessListPrefetch:
@@ -343,48 +354,50 @@ class AccessListPrefetch:
 
     def __init__(self, origin: Origin) -> None:
         self._origin = origin
-        self._refusals = 0
-        self._takes_overrides = True
+        self._failure_count = 0
+        self._supports_overrides = True
 
-    def touched_by(self, calls: Sequence[Call]) -> Missing:
+    def fetch_access_lists(self, calls: Sequence[Call]) -> MissingRemoteState:
         """Return the accounts and storage slots that the calls would access upstream.
 
         Blocks on network I/O. Raises RemoteFailed.
         """
-        if not calls or self._refusals >= MAX_REFUSALS:
-            return Missing()
-        answers = self._ask(calls)
-        if self._takes_overrides and all(isinstance(a, Failure) for a in answers):
-            self._takes_overrides = False
-            answers = self._ask(calls)
+        if not calls or self._failure_count >= MAX_PREFETCH_FAILURES:
+            return MissingRemoteState()
+        answers = self._request_access_lists(calls)
+        if self._supports_overrides and all(isinstance(a, RpcFailure) for a in answers):
+            self._supports_overrides = False
+            answers = self._request_access_lists(calls)
         accounts: dict[Address, None] = {}
         slots: dict[tuple[Address, int], None] = {}
         for answer in answers:
             try:
                 for item in answer["accessList"]:
-                    at = Address(bytes.fromhex(item["address"][2:]))
-                    accounts[at] = None
+                    address = Address(bytes.fromhex(item["address"][2:]))
+                    accounts[address] = None
                     for key in item["storageKeys"]:
-                        slots[at, int(key, 16)] = None
-                self._refusals = 0
+                        slots[address, int(key, 16)] = None
+                self._failure_count = 0
             except (KeyError, TypeError, ValueError):
-                self._refusals += 1
-        return Missing(tuple(accounts), tuple(slots))
+                self._failure_count += 1
+        return MissingRemoteState(tuple(accounts), tuple(slots))
 
-    def _ask(self, calls: Sequence[Call]) -> list[Any]:
-        return self._origin.ask([self._question(call) for call in calls])
+    def _request_access_lists(self, calls: Sequence[Call]) -> list[Any]:
+        return self._origin.request_cached(
+            [self._access_list_request(call) for call in calls]
+        )
 
-    def _question(self, call: Call) -> Question:
+    def _access_list_request(self, call: Call) -> RpcRequest:
         sender = "0x" + call.sender.hex()
-        asked: dict[str, Any] = {"from": sender, "data": "0x" + call.data.hex()}
+        call_object: dict[str, Any] = {"from": sender, "data": "0x" + call.data.hex()}
         if call.to is not None:
-            asked["to"] = "0x" + call.to.hex()
+            call_object["to"] = "0x" + call.to.hex()
         if call.value:
-            asked["value"] = hex(call.value)
-        params: list[Any] = [asked, hex(self._origin.number)]
-        if self._takes_overrides:
+            call_object["value"] = hex(call.value)
+        params: list[Any] = [call_object, hex(self._origin.number)]
+        if self._supports_overrides:
             params.append({sender: {"balance": DRY_RUN_BALANCE}})
-        return METHOD, params
+        return PREFETCH_METHOD, params
 
 
 MIN_GAS_LIMIT = 21_000
@@ -414,7 +427,13 @@ async def open_fork(
     """
     client = OriginClient(settings)
     work = partial(
-        _opened, client, kind, make_genesis, accounts, number_ahead, has_gas_cap
+        _open_with_client,
+        client,
+        kind,
+        make_genesis,
+        accounts,
+        number_ahead,
+        has_gas_cap,
     )
     try:
         return await asyncio.to_thread(work)
@@ -423,7 +442,7 @@ async def open_fork(
         raise
 
 
-def _opened(
+def _open_with_client(
     client: OriginClient,
     kind: str,
     make_genesis: MakeGenesis,
@@ -445,10 +464,10 @@ def _opened(
             at: AccountOverride(balance=wei, code=b"") for at, wei in accounts.items()
         }
         executor.edit(rich)
-        replayed = origin.replayed(executor)
+        replayed = origin.replay_prefix(executor)
         if replayed is not None:
             executor.set_chain_id(genesis.chain_id)
     except BaseException:
         origin.close()
         raise
-    return ForkBase.of(genesis, cast("DevExecutor", executor), first, replayed)
+    return ForkBase.create(genesis, cast("DevExecutor", executor), first, replayed)

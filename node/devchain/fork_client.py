@@ -1,6 +1,7 @@
 """A batching JSON-RPC client for the upstream node of a fork.
 
-    [balance, code] = client.ask([("eth_getBalance", [at, "0x7"]), ("eth_getCode", ..)])
+    calls = [("eth_getBalance", [at, "0x7"]), ("eth_getCode", ..)]
+    [balance, code] = client.request_batch(calls)
 
 Timeouts, broken connections and rate limit errors are retried. Any other failure raises
 RemoteFailed immediately, with a message that names the cause. The batch size shrinks if
@@ -26,25 +27,25 @@ import aiohttp
 import orjson
 import psutil
 
-from chandlery.common.endpoints import is_near
-from chandlery.common.showing import shown_text, shown_url
+from chandlery.common.endpoints import is_private_host
+from chandlery.common.showing import redact_url, redact_urls_in_text
 from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.execution.dev import RemoteFailed
 
-Question: TypeAlias = tuple[str, list[Any]]
+RpcRequest: TypeAlias = tuple[str, list[Any]]
 """A JSON-RPC request: the method name and its parameters."""
 
 MAX_BATCH = 100
-MAX_ANSWER_BYTES = 250_000_000
+MAX_RESPONSE_BYTES = 250_000_000
 COMPUTE_UNITS_PER_REQUEST = 17
 """The average cost of one request in "compute units", the unit in which RPC providers
 measure rate limits. anvil assumes the same value.
 """
-BUSY = frozenset({429, 502, 503, 504, 520, 522, 524})
-REFUSES_BATCHES = frozenset({400, 405, 413, 422})
-LIMIT_CODES = frozenset({429, -32005, -32007})
+RETRYABLE_STATUSES = frozenset({429, 502, 503, 504, 520, 522, 524})
+BATCH_REFUSED_STATUSES = frozenset({400, 405, 413, 422})
+RATE_LIMIT_CODES = frozenset({429, -32005, -32007})
 """The rate limit error codes of Alchemy, Infura and QuickNode."""
-LIMIT_WORDS = (
+RATE_LIMIT_PHRASES = (
     "rate limit",
     "rate exceeded",
     "too many requests",
@@ -54,7 +55,7 @@ LIMIT_WORDS = (
     # geth returns this error if it runs out of time in the middle of a batch.
     "request timed out",
 )
-SIZE_LIMIT_WORDS = ("results", "range", "more than")
+SIZE_LIMIT_PHRASES = ("results", "range", "more than")
 """Phrases that identify a "log query too large" error. The error code is not enough,
 because RPC providers use the same codes for rate limit errors.
 """
@@ -63,8 +64,8 @@ HEADER_NOT_FOUND = "header not found"
 request reached a node that does not have the block yet.
 """
 BATCH_REFUSED = -32600
-PROGRESS_S = 2.0
-SECRET_CHARACTERS = 8
+PROGRESS_INTERVAL_S = 2.0
+MIN_SECRET_LENGTH = 8
 """Minimum length of a secret, such as an API key. Error messages mask any part of the
 upstream URL or of a header value that is at least this long. Shorter parts, such as
 "v3", stay visible.
@@ -74,7 +75,7 @@ log = logging.getLogger("chandlery.dev")
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class RpcFailure:
     """A JSON-RPC error response to one request."""
 
     code: int
@@ -82,25 +83,27 @@ class Failure:
     data: Any = None
 
     @property
-    def is_limit(self) -> bool:
+    def is_rate_limit(self) -> bool:
         """Whether this is a rate limit error, so that a retry may succeed."""
-        said = self.message.lower()
-        if any(word in said for word in SIZE_LIMIT_WORDS):
+        message = self.message.lower()
+        if any(word in message for word in SIZE_LIMIT_PHRASES):
             return False
-        return self.code in LIMIT_CODES or any(word in said for word in LIMIT_WORDS)
+        return self.code in RATE_LIMIT_CODES or any(
+            word in message for word in RATE_LIMIT_PHRASES
+        )
 
 
 class NodeUnreachable(RemoteFailed):
     """The upstream node does not respond."""
 
 
-class _Retry(Exception):
+class _RetryableError(Exception):
     """A transient failure, after which the request is retried."""
 
     def __init__(self, message: str, wait_s: float = 0.0, is_limit: bool = False):
         super().__init__(message)
         self.wait_s = wait_s
-        self.is_limit = is_limit
+        self.is_rate_limit = is_limit
 
 
 class _BatchTooLarge(Exception):
@@ -114,8 +117,8 @@ class OriginClient:
         """Start the client's thread. Raises ForkRefused for a malformed HTTP header."""
         self.settings = settings
         self._headers = settings.header_fields
-        self.shown = shown_url(settings.url)
-        self._most = MAX_BATCH
+        self.masked_url = redact_url(settings.url)
+        self._batch_size = MAX_BATCH
         self._session: aiohttp.ClientSession | None = None
         self._closing = threading.Lock()
         self._loop = asyncio.new_event_loop()
@@ -129,12 +132,12 @@ class OriginClient:
         with self._closing:
             if self._loop.is_closed():
                 return
-            asyncio.run_coroutine_threadsafe(self._end(), self._loop).result()
+            asyncio.run_coroutine_threadsafe(self._shut_down(), self._loop).result()
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join()
             self._loop.close()
 
-    async def _end(self) -> None:
+    async def _shut_down(self) -> None:
         waiting = asyncio.all_tasks() - {asyncio.current_task()}
         for task in waiting:
             task.cancel()
@@ -142,162 +145,177 @@ class OriginClient:
         if self._session is not None:
             await self._session.close()
 
-    def ask(self, questions: Sequence[Question]) -> list[Any]:
+    def request_batch(self, questions: Sequence[RpcRequest]) -> list[Any]:
         """Return each request's result or Failure.
 
         Blocks on network I/O. Raises RemoteFailed.
         """
         try:
-            return self.begin(questions).result()
+            return self.start_batch(questions).result()
         except CancelledError:
-            raise self._closed() from None
+            raise self._closed_error() from None
 
-    def begin(self, questions: Sequence[Question]) -> "Future[list[Any]]":
+    def start_batch(self, questions: Sequence[RpcRequest]) -> "Future[list[Any]]":
         """Start the requests and return a future, which `close` cancels."""
         if self._loop.is_closed():
-            raise self._closed()
-        return asyncio.run_coroutine_threadsafe(self._ask(questions), self._loop)
+            raise self._closed_error()
+        return asyncio.run_coroutine_threadsafe(
+            self._request_in_batches(questions), self._loop
+        )
 
-    def _closed(self) -> RemoteFailed:
-        return RemoteFailed(f"the fork of {self.shown} is closed")
+    def _closed_error(self) -> RemoteFailed:
+        return RemoteFailed(f"the fork of {self.masked_url} is closed")
 
-    async def _ask(self, questions: Sequence[Question]) -> list[Any]:
+    async def _request_in_batches(self, requests: Sequence[RpcRequest]) -> list[Any]:
         answers: list[Any] = []
-        told_s = time.monotonic()
-        while len(answers) < len(questions):
-            part = questions[len(answers) : len(answers) + self._most]
+        reported_s = time.monotonic()
+        while len(answers) < len(requests):
+            part = requests[len(answers) : len(answers) + self._batch_size]
             try:
-                answers += await self._ask_patiently(part)
+                answers += await self._request_with_retries(part)
             except _BatchTooLarge:
-                self._most = max(1, len(part) // 2)
-            if time.monotonic() - told_s > PROGRESS_S:
-                told_s = time.monotonic()
-                count = f"{len(answers)} of {len(questions)}"
-                log.info("fork: received %s responses from %s", count, self.shown)
+                self._batch_size = max(1, len(part) // 2)
+            if time.monotonic() - reported_s > PROGRESS_INTERVAL_S:
+                reported_s = time.monotonic()
+                count = f"{len(answers)} of {len(requests)}"
+                log.info("fork: received %s responses from %s", count, self.masked_url)
         return answers
 
-    async def _ask_patiently(self, questions: Sequence[Question]) -> list[Any]:
+    async def _request_with_retries(self, requests: Sequence[RpcRequest]) -> list[Any]:
         settings = self.settings
         backoff_s = settings.retry_backoff_ms / 1000
         for attempt in range(settings.retries + 1):
             try:
-                return await self._try(questions)
-            except _Retry as error:
+                return await self._send_batch(requests)
+            except _RetryableError as error:
                 if attempt == settings.retries:
-                    raise self._given_up(error) from None
+                    raise self._retries_exhausted_error(error) from None
                 wait_s = max(error.wait_s, backoff_s)
-                if error.is_limit and settings.compute_units_per_second:
-                    units = COMPUTE_UNITS_PER_REQUEST * len(questions)
+                if error.is_rate_limit and settings.compute_units_per_second:
+                    units = COMPUTE_UNITS_PER_REQUEST * len(requests)
                     wait_s += units / settings.compute_units_per_second
-                log.info("fork: %s %s; trying again", self.shown, error)
+                log.info("fork: %s %s; trying again", self.masked_url, error)
                 await asyncio.sleep(wait_s)
         raise AssertionError("the last attempt returns or raises")
 
-    def _given_up(self, error: _Retry) -> RemoteFailed:
+    def _retries_exhausted_error(self, error: _RetryableError) -> RemoteFailed:
         tries = f"after {self.settings.retries + 1} tries"
-        if error.is_limit:
+        if error.is_rate_limit:
             return RemoteFailed(
-                f"{self.shown} still applies its rate limit {tries} ({error}): wait, "
-                "raise --retries or --fork-retry-backoff, or lower "
+                f"{self.masked_url} still applies its rate limit {tries} ({error}): "
+                "wait, raise --retries or --fork-retry-backoff, or lower "
                 "--compute-units-per-second"
             )
         return NodeUnreachable(
-            f"{self.shown} {error} (gave up {tries}): is the node running and healthy?"
+            f"{self.masked_url} {error} (gave up {tries}): is the node running and "
+            "healthy?"
         )
 
-    async def _try(self, questions: Sequence[Question]) -> list[Any]:
+    async def _send_batch(self, rpc_requests: Sequence[RpcRequest]) -> list[Any]:
         requests = [
             {"jsonrpc": "2.0", "id": at, "method": method, "params": params}
-            for at, (method, params) in enumerate(questions)
+            for at, (method, params) in enumerate(rpc_requests)
         ]
         is_batch = len(requests) > 1
         status, body, headers = await self._post(requests if is_batch else requests[0])
-        if status in BUSY:
-            self._slow_down(status)
+        if status in RETRYABLE_STATUSES:
+            self._reduce_batch_size(status)
             message = f"answers {status}"
-            raise _Retry(message, _retry_after(headers), is_limit=status == 429)
+            raise _RetryableError(
+                message, _retry_after(headers), is_limit=status == 429
+            )
         try:
-            found = orjson.loads(body)
+            response = orjson.loads(body)
         except ValueError:
-            found = None
-        if (limit := self._limit_in(found)) is not None:
-            self._slow_down(429)
-            raise _Retry(limit.message, _retry_after(headers), is_limit=True)
-        if is_batch and (status in REFUSES_BATCHES or _is_refused(found)):
+            response = None
+        if (limit := self._rate_limit_error(response)) is not None:
+            self._reduce_batch_size(429)
+            raise _RetryableError(limit.message, _retry_after(headers), is_limit=True)
+        if is_batch and (
+            status in BATCH_REFUSED_STATUSES or _is_batch_refused(response)
+        ):
             raise _BatchTooLarge
         if status in (401, 403):
             raise RemoteFailed(
-                f"{self.shown} answers {status}: check the API key in --fork-url or "
-                "--fork-header"
+                f"{self.masked_url} answers {status}: check the API key in --fork-url "
+                "or --fork-header"
             )
-        answers = found if is_batch else [found]
-        if not _is_answer(answers, len(requests)):
+        answers = response if is_batch else [response]
+        if not _is_complete_response(answers, len(requests)):
             raise RemoteFailed(
-                f"{self.shown} does not answer as an Ethereum node does (HTTP "
+                f"{self.masked_url} does not answer as an Ethereum node does (HTTP "
                 f"{status}): is it the address of a JSON-RPC server?"
             )
-        return self._in_order(answers)
+        return self._ordered_results(answers)
 
-    def _limit_in(self, found: Any) -> Failure | None:
+    def _rate_limit_error(self, response: Any) -> RpcFailure | None:
         """Return the error if the whole HTTP request was rate-limited, or else None.
 
-        `found` is the parsed response body. Proxies send a rate limit error either as a
-        bare error object or as a JSON-RPC response without the request's id.
+        `response` is the parsed response body. Proxies send a rate limit error either
+        as a bare error object or as a JSON-RPC response without the request's id.
         """
-        if not isinstance(found, Mapping) or "result" in found:
+        if not isinstance(response, Mapping) or "result" in response:
             return None
-        failure = self._failure(found.get("error") or found)
-        is_about_size = "batch" in failure.message.lower()
-        return failure if failure.is_limit and not is_about_size else None
+        failure = self._parse_failure(response.get("error") or response)
+        is_batch_limit = "batch" in failure.message.lower()
+        return failure if failure.is_rate_limit and not is_batch_limit else None
 
-    def _slow_down(self, status: int) -> None:
+    def _reduce_batch_size(self, status: int) -> None:
         if status == 429:
-            self._most = max(1, self._most // 2)
+            self._batch_size = max(1, self._batch_size // 2)
 
-    def _in_order(self, answers: list[dict[str, Any]]) -> list[Any]:
-        """Return the results in request order. Raises _Retry on a transient error."""
-        found: list[Any] = [None] * len(answers)
+    def _ordered_results(self, answers: list[dict[str, Any]]) -> list[Any]:
+        """Return the results in request order. Raises _RetryableError on a transient
+        error.
+        """
+        ordered: list[Any] = [None] * len(answers)
         for answer in answers:
             error = answer.get("error")
             if error is None:
-                found[answer["id"]] = answer.get("result")
+                ordered[answer["id"]] = answer.get("result")
                 continue
-            failure = self._failure(error)
-            if failure.is_limit:
-                self._slow_down(429)
-                raise _Retry(failure.message, is_limit=True)
+            failure = self._parse_failure(error)
+            if failure.is_rate_limit:
+                self._reduce_batch_size(429)
+                raise _RetryableError(failure.message, is_limit=True)
             if failure.message == HEADER_NOT_FOUND:
-                raise _Retry(f"does not have the block yet ({HEADER_NOT_FOUND})")
-            found[answer["id"]] = failure
-        return found
+                raise _RetryableError(
+                    f"does not have the block yet ({HEADER_NOT_FOUND})"
+                )
+            ordered[answer["id"]] = failure
+        return ordered
 
-    def _failure(self, error: Any) -> Failure:
+    def _parse_failure(self, error: Any) -> RpcFailure:
         table = error if isinstance(error, Mapping) else {"message": str(error)}
         code = table.get("code")
-        message = shown_text(str(table.get("message", "no reason given")))
+        message = redact_urls_in_text(str(table.get("message", "no reason given")))
         for secret in self._secrets():
             message = message.replace(secret, "***")
-        return Failure(
+        return RpcFailure(
             code if type(code) is int else -32000, message, table.get("data")
         )
 
     def _secrets(self) -> list[str]:
         """Return the parts of the URL and headers to mask in error messages."""
         parts = urlsplit(self.settings.url)
-        words = re.split(r"[/&=]", f"{parts.path}/{parts.query}")
-        words += [parts.username or "", parts.password or "", *self._headers.values()]
-        return [word for word in words if len(word) >= SECRET_CHARACTERS]
+        url_parts = re.split(r"[/&=]", f"{parts.path}/{parts.query}")
+        url_parts += [
+            parts.username or "",
+            parts.password or "",
+            *self._headers.values(),
+        ]
+        return [word for word in url_parts if len(word) >= MIN_SECRET_LENGTH]
 
     async def _post(self, request: Any) -> tuple[int, bytes, Mapping[str, str]]:
         """Send a request and return the response's status, body and headers.
 
-        Raises _Retry or NodeUnreachable.
+        Raises _RetryableError or NodeUnreachable.
         """
         if self._session is None:
             self._session = aiohttp.ClientSession(
                 headers={"Content-Type": "application/json", **self._headers},
                 timeout=aiohttp.ClientTimeout(self.settings.timeout_ms / 1000),
-                trust_env=not is_near(self.settings.url),
+                trust_env=not is_private_host(self.settings.url),
             )
         sent = self._session.post(self.settings.url, data=orjson.dumps(request))
         try:
@@ -306,20 +324,20 @@ class OriginClient:
                 return response.status, body, dict(response.headers)
         except TimeoutError:
             seconds = f"{self.settings.timeout_ms / 1000:g} s"
-            raise _Retry(f"does not answer within {seconds}") from None
+            raise _RetryableError(f"does not answer within {seconds}") from None
         except aiohttp.ClientConnectorCertificateError:
             raise NodeUnreachable(
-                f"{self.shown} has a TLS certificate that is not trusted"
+                f"{self.masked_url} has a TLS certificate that is not trusted"
             ) from None
         except aiohttp.ClientConnectorError as error:
             number = error.os_error.errno
             reason = os.strerror(number) if number else "no connection"
             raise NodeUnreachable(
-                f"no node answers at {self.shown} ({reason}): is it running, and is "
-                "this its JSON-RPC address?"
+                f"no node answers at {self.masked_url} ({reason}): is it running, and "
+                "is this its JSON-RPC address?"
             ) from None
         except (aiohttp.ClientError, OSError):
-            raise _Retry("closes the connection") from None
+            raise _RetryableError("closes the connection") from None
 
 
 async def _read(response: aiohttp.ClientResponse) -> bytes:
@@ -327,24 +345,24 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
     async for part in response.content.iter_any():
         parts.append(part)
         size += len(part)
-        if size > MAX_ANSWER_BYTES:
-            raise RemoteFailed(f"a response has more than {MAX_ANSWER_BYTES:,} bytes")
+        if size > MAX_RESPONSE_BYTES:
+            raise RemoteFailed(f"a response has more than {MAX_RESPONSE_BYTES:,} bytes")
     return b"".join(parts)
 
 
-def _is_refused(found: Any) -> bool:
+def _is_batch_refused(response: Any) -> bool:
     """Return whether a response body rejects a whole JSON-RPC batch.
 
     Most nodes send a single error object. geth and Erigon wrap it in an array.
     """
-    if not isinstance(found, list):
-        return isinstance(found, dict)
-    errors = [answer.get("error") for answer in found if isinstance(answer, dict)]
+    if not isinstance(response, list):
+        return isinstance(response, dict)
+    errors = [answer.get("error") for answer in response if isinstance(answer, dict)]
     codes = {error.get("code") for error in errors if isinstance(error, dict)}
-    return len(found) == 1 and codes == {BATCH_REFUSED}
+    return len(response) == 1 and codes == {BATCH_REFUSED}
 
 
-def _is_answer(answers: Any, count: int) -> bool:
+def _is_complete_response(answers: Any, count: int) -> bool:
     """Return whether `answers` holds one JSON-RPC response per request."""
     if not isinstance(answers, list) or len(answers) != count:
         return False
@@ -366,7 +384,7 @@ def _retry_after(headers: Mapping[str, str]) -> float:
     return 0.0
 
 
-PORTS = {"http": 80, "https": 443}
+DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
 def has_restarted(url: str, since_s: float) -> bool:
@@ -380,9 +398,9 @@ def has_restarted(url: str, since_s: float) -> bool:
     - Another user's server gives True, because its start time is unknown.
     """
     parts = urlsplit(url)
-    if not _is_here(parts.hostname or ""):
+    if not _is_loopback(parts.hostname or ""):
         return False
-    port = parts.port or PORTS[parts.scheme]
+    port = parts.port or DEFAULT_PORTS[parts.scheme]
     try:
         listening = [
             connection.pid
@@ -397,7 +415,7 @@ def has_restarted(url: str, since_s: float) -> bool:
         return True
 
 
-def _is_here(host: str) -> bool:
+def _is_loopback(host: str) -> bool:
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:

@@ -12,19 +12,19 @@ from typing import Any
 
 from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.devchain.fork import FetchingExecutor
-from chandlery.node.devchain.fork_client import Failure
+from chandlery.node.devchain.fork_client import RpcFailure
 from chandlery.node.devchain.fork_origin import Origin
 from chandlery.node.execution.dev import RemoteFailed
 from chandlery.node.rpc.dispatch import Dispatcher, Handler
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED, RpcError, server_error
 from chandlery.node.rpc.methods.logs import MAX_FILTERS
-from chandlery.node.rpc.methods.tracing import page_of
+from chandlery.node.rpc.methods.tracing import page_slice
 from chandlery.node.rpc.params import BlockId, parse_block_id, parse_quantity
 
-Ask = Callable[[str, list[Any]], Awaitable[Any]]
+UpstreamCall = Callable[[str, list[Any]], Awaitable[Any]]
 """A function that sends one request to the upstream node and returns its result."""
 
-RANGE_LIMIT_WORDS = (
+RANGE_LIMIT_PHRASES = (
     "range",
     "limit",
     "too many",
@@ -34,15 +34,15 @@ RANGE_LIMIT_WORDS = (
     "timeout",
 )
 """Phrases in the errors of nodes that limit the size of a log query."""
-JOINED = ("gasUsedRatio", "blobGasUsedRatio", "reward")
-OVERLAPPING = ("baseFeePerGas", "baseFeePerBlobGas")
+PER_BLOCK_FEE_FIELDS = ("gasUsedRatio", "blobGasUsedRatio", "reward")
+OVERLAPPING_FEE_FIELDS = ("baseFeePerGas", "baseFeePerBlobGas")
 """The `eth_feeHistory` fields that have one more entry than the number of requested
 blocks. The extra entry describes the next block.
 """
 
 
-async def logs_before(
-    ask: Ask, forked: int, request: Mapping[str, Any], head: int
+async def fetch_pre_fork_logs(
+    ask: UpstreamCall, forked: int, request: Mapping[str, Any], head: int
 ) -> tuple[list[Any], bool]:
     """Fetch logs from the upstream node, for blocks up to the fork point.
 
@@ -52,15 +52,15 @@ async def logs_before(
     if request.get("blockHash") is not None:
         return await ask("eth_getLogs", [dict(request)]), True
     first, last = (
-        _height(request.get(name), head) for name in ("fromBlock", "toBlock")
+        _resolve_height(request.get(name), head) for name in ("fromBlock", "toBlock")
     )
     if first > forked or last < first:
         return [], False
     criteria = {k: v for k, v in request.items() if k in ("address", "topics")}
-    return await _logs(ask, criteria, first, min(last, forked)), last <= forked
+    return await _fetch_logs(ask, criteria, first, min(last, forked)), last <= forked
 
 
-def _height(value: Any, head: int) -> int:
+def _resolve_height(value: Any, head: int) -> int:
     """Resolve a block number or tag to a height."""
     block_id = parse_block_id("latest" if value is None else value, "block")
     if block_id.number is not None:
@@ -70,26 +70,28 @@ def _height(value: Any, head: int) -> int:
     return head + (block_id.tag == "pending")
 
 
-async def _logs(ask: Ask, criteria: dict[str, Any], first: int, last: int) -> list[Any]:
+async def _fetch_logs(
+    ask: UpstreamCall, criteria: dict[str, Any], first: int, last: int
+) -> list[Any]:
     """Fetch logs upstream, splitting the range in half if the node rejects its size."""
     request = {**criteria, "fromBlock": hex(first), "toBlock": hex(last)}
     try:
-        found: list[Any] = await ask("eth_getLogs", [request])
-        return found
+        logs: list[Any] = await ask("eth_getLogs", [request])
+        return logs
     except RpcError as error:
-        said = error.message.lower()
+        message = error.message.lower()
         is_too_wide = error.code == LIMIT_EXCEEDED or any(
-            w in said for w in RANGE_LIMIT_WORDS
+            w in message for w in RANGE_LIMIT_PHRASES
         )
         if not is_too_wide or first == last:
             raise
     middle = (first + last) // 2
-    lower = await _logs(ask, criteria, first, middle)
-    return lower + await _logs(ask, criteria, middle + 1, last)
+    lower = await _fetch_logs(ask, criteria, first, middle)
+    return lower + await _fetch_logs(ask, criteria, middle + 1, last)
 
 
 async def fee_history(
-    ask: Ask, heights: tuple[int, int], params: list[Any], handler: Handler
+    ask: UpstreamCall, heights: tuple[int, int], params: list[Any], handler: Handler
 ) -> Any:
     """Answer eth_feeHistory from both the upstream node and the fork.
 
@@ -97,26 +99,29 @@ async def fee_history(
     """
     forked, head = heights
     count, newest, rest = parse_quantity(params[0], "argument 0"), params[1], params[2:]
-    last = _height(newest, head)
-    here = max(last - forked, 0)
-    if count <= here or last > head + 1:
+    last = _resolve_height(newest, head)
+    local_count = max(last - forked, 0)
+    if count <= local_count or last > head + 1:
         return await handler(params)
     before = await ask(
-        "eth_feeHistory", [hex(count - here), hex(min(last, forked)), *rest]
+        "eth_feeHistory", [hex(count - local_count), hex(min(last, forked)), *rest]
     )
-    if not here:
+    if not local_count:
         return before
-    own = await handler([hex(here), *params[1:]])
+    local_history = await handler([hex(local_count), *params[1:]])
     joined = {"oldestBlock": before["oldestBlock"]}
-    for name in own.keys() & {*JOINED}:
-        joined[name] = (before.get(name) or []) + own[name]
-    for name in own.keys() & {*OVERLAPPING}:
-        joined[name] = (before.get(name) or [])[:-1] + own[name]
+    for name in local_history.keys() & {*PER_BLOCK_FEE_FIELDS}:
+        joined[name] = (before.get(name) or []) + local_history[name]
+    for name in local_history.keys() & {*OVERLAPPING_FEE_FIELDS}:
+        joined[name] = (before.get(name) or [])[:-1] + local_history[name]
     return joined
 
 
-async def traces_across(
-    ask: Ask, heights: tuple[int, int], request: Mapping[str, Any], handler: Handler
+async def merged_trace_filter(
+    ask: UpstreamCall,
+    heights: tuple[int, int],
+    request: Mapping[str, Any],
+    handler: Handler,
 ) -> Any:
     """Answer trace_filter from both the upstream node and the fork.
 
@@ -124,17 +129,21 @@ async def traces_across(
     `fromBlock`, only the fork's own blocks are searched.
     """
     forked, head = heights
-    given = request.get("fromBlock")
-    first = forked + 1 if given is None else _height(given, head)
-    last = _height(request.get("toBlock"), head)
+    from_block = request.get("fromBlock")
+    first = forked + 1 if from_block is None else _resolve_height(from_block, head)
+    last = _resolve_height(request.get("toBlock"), head)
     if first > forked or last < first:
         return await handler([request])
-    whole = {k: v for k, v in request.items() if k not in ("after", "count")}
-    before = {**whole, "fromBlock": hex(first), "toBlock": hex(min(last, forked))}
+    unpaged_filter = {k: v for k, v in request.items() if k not in ("after", "count")}
+    before = {
+        **unpaged_filter,
+        "fromBlock": hex(first),
+        "toBlock": hex(min(last, forked)),
+    }
     rows = await ask("trace_filter", [before])
     if last > forked:
-        rows += await handler([{**whole, "fromBlock": hex(forked + 1)}])
-    return rows[page_of(request)]
+        rows += await handler([{**unpaged_filter, "fromBlock": hex(forked + 1)}])
+    return rows[page_slice(request)]
 
 
 BLOCK_METHODS = {
@@ -181,8 +190,13 @@ STATE_METHODS = {
 Requests for blocks before the forked block go to the upstream node. The forked block's
 state is read locally, because the user may have edited it.
 """
-BLOCKS = ("eth_getBlockByNumber", "eth_getBlockByHash")
-READS = ("eth_getBalance", "eth_getTransactionCount", "eth_getCode", "eth_getStorageAt")
+GET_BLOCK_METHODS = ("eth_getBlockByNumber", "eth_getBlockByHash")
+STATE_READ_METHODS = (
+    "eth_getBalance",
+    "eth_getTransactionCount",
+    "eth_getCode",
+    "eth_getStorageAt",
+)
 TRANSACTION_METHODS = frozenset(
     {
         "eth_getTransactionByHash",
@@ -195,7 +209,7 @@ TRANSACTION_METHODS = frozenset(
         "trace_replayTransaction",
     }
 )
-LOCAL = object()
+HANDLE_LOCALLY = object()
 """A sentinel for a request that the dev chain answers itself."""
 
 
@@ -207,39 +221,45 @@ class ForkHistory:
     def __init__(self, chain: MiningChain, dispatcher: Dispatcher) -> None:
         self._chain = chain
         self._filters: dict[str, Mapping[str, Any]] = {}
-        chain.on_closing.append(self._stop_waiting)
+        chain.on_closing.append(self._cancel_upstream_requests)
         handlers = dispatcher.handlers(dispatcher.methods)
         dispatcher.extend(
             {
-                name: partial(self._answer, name, handler)
+                name: partial(self._route_request, name, handler)
                 for name, handler in handlers.items()
             }
         )
 
-    def _stop_waiting(self) -> None:
+    def _cancel_upstream_requests(self) -> None:
         executor = self._chain.executor
         if isinstance(executor, FetchingExecutor):
             executor.origin.client.close()
 
-    async def _answer(self, name: str, handler: Handler, raw: Any) -> Any:
+    async def _route_request(self, name: str, handler: Handler, raw: Any) -> Any:
         executor = self._chain.executor
         if not isinstance(executor, FetchingExecutor):
             return await handler(raw)
         try:
             params = list(raw) if isinstance(raw, list) else []
-            found = await self._from_origin(executor.origin, name, params, handler)
-            if found is LOCAL:
-                found = await handler(raw)
-                if executor.number_ahead and name in BLOCKS and found:
-                    below = int(found["number"], 16) + executor.number_ahead
-                    found = {**found, "l1BlockNumber": hex(below)}
+            origin_result = await self._from_origin(
+                executor.origin, name, params, handler
+            )
+            if origin_result is HANDLE_LOCALLY:
+                origin_result = await handler(raw)
+                if (
+                    executor.number_ahead
+                    and name in GET_BLOCK_METHODS
+                    and origin_result
+                ):
+                    below = int(origin_result["number"], 16) + executor.number_ahead
+                    origin_result = {**origin_result, "l1BlockNumber": hex(below)}
             if name == "eth_newFilter":
-                self._remember(found, params[0])
-            return found
+                self._remember_filter(origin_result, params[0])
+            return origin_result
         except RemoteFailed as error:
             raise server_error(str(error)) from None
 
-    def _remember(self, name: str, request: Mapping[str, Any]) -> None:
+    def _remember_filter(self, name: str, request: Mapping[str, Any]) -> None:
         """Store a log filter's criteria. They are needed later to fetch the matching
         logs from before the fork.
         """
@@ -252,47 +272,62 @@ class ForkHistory:
     async def _from_origin(
         self, origin: Origin, name: str, params: list[Any], handler: Handler
     ) -> Any:
-        """Return the result if the request needs the upstream node, or else LOCAL."""
+        """Return the result if the request needs the upstream node, or else
+        HANDLE_LOCALLY.
+        """
         if name in TRANSACTION_METHODS and params:
             return await self._transaction(origin, name, params)
-        ask, head = partial(_ask, origin), self._chain.head.number
+        ask, head = partial(_call_upstream, origin), self._chain.head.number
         if name == "eth_getLogs" and len(params) == 1 and isinstance(params[0], dict):
-            if await self._is_own(origin, params[0].get("blockHash")):
-                return LOCAL
-            found, is_all = await logs_before(ask, origin.number, params[0], head)
-            if is_all or not found:
-                return found if is_all else LOCAL
+            if await self._is_local_block(origin, params[0].get("blockHash")):
+                return HANDLE_LOCALLY
+            origin_logs, is_complete = await fetch_pre_fork_logs(
+                ask, origin.number, params[0], head
+            )
+            if is_complete or not origin_logs:
+                return origin_logs if is_complete else HANDLE_LOCALLY
             # The local query and the upstream query both include the forked block. No
             # log appears twice, because the local chain stores no logs for that block.
-            own = {**params[0], "fromBlock": hex(origin.number)}
-            return found + await handler([own])
+            local_filter = {**params[0], "fromBlock": hex(origin.number)}
+            return origin_logs + await handler([local_filter])
         if name == "eth_getFilterLogs" and params and params[0] in self._filters:
             own_logs = await handler(params)
             request = self._filters[params[0]]
-            found, _ = await logs_before(ask, origin.number, request, head)
-            return found + own_logs
+            origin_logs, _ = await fetch_pre_fork_logs(
+                ask, origin.number, request, head
+            )
+            return origin_logs + own_logs
         if name == "eth_feeHistory" and len(params) > 1:
             heights = origin.number, head
             return await fee_history(ask, heights, params, handler)
         if name == "trace_filter" and len(params) == 1 and isinstance(params[0], dict):
-            return await traces_across(ask, (origin.number, head), params[0], handler)
-        is_of_block = name in BLOCK_METHODS
-        at = BLOCK_METHODS.get(name, STATE_METHODS.get(name))
-        if at is None or len(params) <= at:
-            return LOCAL
-        number = await self._number(origin, params[at])
-        if number is None or number > origin.number - (not is_of_block):
-            return LOCAL
-        if not isinstance(params[at], dict) and len(str(params[at])) != 66:
-            params = [*params[:at], hex(number), *params[at + 1 :]]
-        if name not in READS:
-            return await _ask(origin, name, params)
-        [answer] = await asyncio.to_thread(origin.ask, [(name, params)])
-        if isinstance(answer, Failure):
-            raise origin.no_state(answer, number)
+            return await merged_trace_filter(
+                ask, (origin.number, head), params[0], handler
+            )
+        is_block_method = name in BLOCK_METHODS
+        block_param_index = BLOCK_METHODS.get(name, STATE_METHODS.get(name))
+        if block_param_index is None or len(params) <= block_param_index:
+            return HANDLE_LOCALLY
+        number = await self._resolve_height(origin, params[block_param_index])
+        if number is None or number > origin.number - (not is_block_method):
+            return HANDLE_LOCALLY
+        if (
+            not isinstance(params[block_param_index], dict)
+            and len(str(params[block_param_index])) != 66
+        ):
+            params = [
+                *params[:block_param_index],
+                hex(number),
+                *params[block_param_index + 1 :],
+            ]
+        if name not in STATE_READ_METHODS:
+            return await _call_upstream(origin, name, params)
+        [answer] = await asyncio.to_thread(origin.request_cached, [(name, params)])
+        if isinstance(answer, RpcFailure):
+            raise origin.missing_state_error(answer, number)
         return answer
 
-    async def _number(self, origin: Origin, value: Any) -> int | None:
+    async def _resolve_height(self, origin: Origin, value: Any) -> int | None:
         """Resolve a block parameter to a height; None if it is pending or unknown."""
         try:
             block_id: BlockId = parse_block_id(value, "block")
@@ -305,41 +340,45 @@ class ForkHistory:
                 return None
             head = self._chain.head.number
             return 0 if block_id.tag == "earliest" else head
-        own = self._chain.number_of(block_id.digest)
-        if own is not None:
-            return own
+        local_number = self._chain.block_number_by_hash(block_id.digest)
+        if local_number is not None:
+            return local_number
         digest = "0x" + block_id.digest.hex()
-        block = await _ask(origin, "eth_getBlockByHash", [digest, False])
+        block = await _call_upstream(origin, "eth_getBlockByHash", [digest, False])
         return int(block["number"], 16) if isinstance(block, Mapping) else None
 
-    async def _is_own(self, origin: Origin, digest: Any) -> bool:
+    async def _is_local_block(self, origin: Origin, digest: Any) -> bool:
         """Return whether `digest` is the hash of a block mined on the fork."""
-        number = None if digest is None else await self._number(origin, digest)
+        number = None if digest is None else await self._resolve_height(origin, digest)
         return number is not None and number > origin.number
 
     async def _transaction(self, origin: Origin, name: str, params: list[Any]) -> Any:
-        wanted = params[0]
-        if not isinstance(wanted, str) or len(wanted) != 66:
-            return LOCAL
+        tx_hash = params[0]
+        if not isinstance(tx_hash, str) or len(tx_hash) != 66:
+            return HANDLE_LOCALLY
         try:
-            digest = parse_block_id(wanted, "hash").digest
+            digest = parse_block_id(tx_hash, "hash").digest
         except RpcError:
-            return LOCAL
+            return HANDLE_LOCALLY
         chain = self._chain
-        if digest is None or chain.locate(digest) or chain.pooled(digest):
-            return LOCAL
-        found = await _ask(origin, "eth_getTransactionByHash", [wanted])
-        number = found.get("blockNumber") if isinstance(found, Mapping) else None
+        if (
+            digest is None
+            or chain.locate_transaction(digest)
+            or chain.pooled_transaction(digest)
+        ):
+            return HANDLE_LOCALLY
+        tx_json = await _call_upstream(origin, "eth_getTransactionByHash", [tx_hash])
+        number = tx_json.get("blockNumber") if isinstance(tx_json, Mapping) else None
         if number is None or int(number, 16) > origin.number:
-            return LOCAL  # The transaction is not from before the fork.
+            return HANDLE_LOCALLY  # The transaction is not from before the fork.
         if name == "eth_getTransactionByHash":
-            return found
-        return await _ask(origin, name, params)
+            return tx_json
+        return await _call_upstream(origin, name, params)
 
 
-async def _ask(origin: Origin, method: str, params: list[Any]) -> Any:
+async def _call_upstream(origin: Origin, method: str, params: list[Any]) -> Any:
     """Return the upstream node's result. Raises RpcError or RemoteFailed."""
-    [answer] = await asyncio.to_thread(origin.ask, [(method, params)])
-    if isinstance(answer, Failure):
+    [answer] = await asyncio.to_thread(origin.request_cached, [(method, params)])
+    if isinstance(answer, RpcFailure):
         raise RpcError(answer.code, answer.message, answer.data)
     return answer

@@ -24,20 +24,20 @@ from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.transaction import ACCESS_LIST, DYNAMIC_FEE, LEGACY, SET_CODE
-from chandlery.node.devchain.blocks import Sealed
+from chandlery.node.devchain.blocks import SealedBlock
 from chandlery.node.devchain.fork_client import (
-    Failure,
     NodeUnreachable,
     OriginClient,
-    Question,
+    RpcFailure,
+    RpcRequest,
     has_restarted,
 )
-from chandlery.node.devchain.history import remade
+from chandlery.node.devchain.history import remine_block
 from chandlery.node.execution.dev import (
-    MARK,
+    IMPERSONATION_MARKER,
     DevExecutor,
-    Known,
-    Missing,
+    FetchedRemoteState,
+    MissingRemoteState,
     RemoteAccount,
     RemoteFailed,
 )
@@ -51,23 +51,23 @@ CREATE TABLE IF NOT EXISTS answers (
   block INTEGER, question TEXT, answer TEXT NOT NULL, PRIMARY KEY (block, question)
 ) WITHOUT ROWID;
 """
-WAIT_S = 10.0
+LOCK_TIMEOUT_S = 10.0
 
 log = logging.getLogger("chandlery.dev")
 
 
-def folder_of_caches() -> Path:
+def fork_cache_folder() -> Path:
     """Return the directory that holds the cache files of all forks."""
     return cache_folder("forks")
 
 
-def file_of(url: str) -> Path:
+def cache_file_path(url: str) -> Path:
     """Return the path of the cache file for the node at `url`."""
     name = hashlib.sha256(url.encode()).hexdigest()[:32]
-    return folder_of_caches() / f"{name}.sqlite"
+    return fork_cache_folder() / f"{name}.sqlite"
 
 
-class Cache:
+class ForkCache:
     """An on-disk cache of one node's responses about past blocks.
 
     Each URL has one SQLite file, named by the URL's hash because the URL may contain an
@@ -87,15 +87,15 @@ class Cache:
             if name.exists():
                 self.written_s = max(self.written_s, name.stat().st_mtime)
         try:
-            self._db = _opened(path)
+            self._db = _open_database(path)
         except sqlite3.DatabaseError as error:
             if isinstance(error, sqlite3.OperationalError):
-                self._give_up(error)
+                self._disable(error)
                 return
             path.unlink()  # The file is corrupt, so a new cache replaces it.
-            self._db = _opened(path)
+            self._db = _open_database(path)
         except OSError as error:
-            self._give_up(error)
+            self._disable(error)
 
     def close(self) -> None:
         """Close the database."""
@@ -104,19 +104,19 @@ class Cache:
                 self._db.close()
             self._db = None
 
-    def find(self, block: int, questions: Sequence[Question]) -> list[bytes | None]:
+    def find(self, block: int, questions: Sequence[RpcRequest]) -> list[bytes | None]:
         """Return each request's cached result as JSON, or None if it is not cached."""
         query = "SELECT answer FROM answers WHERE block = ? AND question = ?"
-        found: list[bytes | None] = []
-        for question in questions:
-            rows = self._rows(query, (block, _key(question)))
-            found.append(rows[0][0].encode() if rows else None)
-        return found
+        responses: list[bytes | None] = []
+        for request in questions:
+            rows = self._rows(query, (block, _cache_key(request)))
+            responses.append(rows[0][0].encode() if rows else None)
+        return responses
 
-    def put(self, block: int, answers: Iterable[tuple[Question, Any]]) -> None:
+    def put(self, block: int, answers: Iterable[tuple[RpcRequest, Any]]) -> None:
         """Cache pairs of a request and its result under `block`."""
         rows = [
-            (block, _key(question), orjson.dumps(answer).decode())
+            (block, _cache_key(question), orjson.dumps(answer).decode())
             for question, answer in answers
         ]
         with self._lock:
@@ -127,9 +127,11 @@ class Cache:
                     insert = "INSERT OR REPLACE INTO answers VALUES (?, ?, ?)"
                     self._db.executemany(insert, rows)
             except sqlite3.Error as error:
-                self._give_up(error)
+                self._disable(error)
 
-    def all(self, block: int, methods: Iterable[str]) -> Iterator[tuple[Question, Any]]:
+    def all(
+        self, block: int, methods: Iterable[str]
+    ) -> Iterator[tuple[RpcRequest, Any]]:
         """Yield the requests and results of `methods` that are cached for `block`."""
         query = (
             "SELECT question, answer FROM answers "
@@ -139,8 +141,8 @@ class Cache:
         # not read.
         for name in methods:
             start = f'["{name}"'
-            for question, answer in self._rows(query, (block, start, start + "~")):
-                method, params = orjson.loads(question)
+            for request, answer in self._rows(query, (block, start, start + "~")):
+                method, params = orjson.loads(request)
                 yield (method, params), orjson.loads(answer)
 
     def has_state(self, block: int) -> bool:
@@ -148,12 +150,12 @@ class Cache:
         query = "SELECT 1 FROM answers WHERE block = ? AND question LIKE ? LIMIT 1"
         return bool(self._rows(query, (block, '["eth_getBalance"%')))
 
-    def newest(self) -> int | None:
+    def newest_block(self) -> int | None:
         """Return the highest block number with a cache entry, or None."""
         [(block,)] = self._rows("SELECT max(block) FROM answers", ()) or [(None,)]
         return block if block is not None and block >= 0 else None
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Delete all cache entries."""
         with self._lock:
             if self._db is not None:
@@ -167,19 +169,19 @@ class Cache:
             try:
                 return self._db.execute(query, values).fetchall()
             except sqlite3.Error as error:
-                self._give_up(error)
+                self._disable(error)
                 return []
 
-    def _give_up(self, error: Exception) -> None:
+    def _disable(self, error: Exception) -> None:
         log.warning("fork: the disk cache is disabled: %s: %s", self.path, error)
         if self._db is not None:
             self._db.close()
         self._db = None
 
 
-def _opened(path: Path) -> sqlite3.Connection:
+def _open_database(path: Path) -> sqlite3.Connection:
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    db = sqlite3.connect(path, timeout=WAIT_S, check_same_thread=False)
+    db = sqlite3.connect(path, timeout=LOCK_TIMEOUT_S, check_same_thread=False)
     try:
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("PRAGMA synchronous = NORMAL")
@@ -190,12 +192,12 @@ def _opened(path: Path) -> sqlite3.Connection:
     return db
 
 
-def _key(question: Question) -> str:
-    return orjson.dumps(question, option=orjson.OPT_SORT_KEYS).decode()
+def _cache_key(request: RpcRequest) -> str:
+    return orjson.dumps(request, option=orjson.OPT_SORT_KEYS).decode()
 
 
 BLOB = 3
-FEES: dict[int, Sequence[str]] = {
+FEE_FIELDS_BY_TYPE: dict[int, Sequence[str]] = {
     LEGACY: ("gasPrice",),
     ACCESS_LIST: ("gasPrice",),
     DYNAMIC_FEE: ("maxPriorityFeePerGas", "maxFeePerGas"),
@@ -205,7 +207,7 @@ FEES: dict[int, Sequence[str]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Replay:
+class PartialBlockReplay:
     """The first transactions of an upstream block, for forking in the middle of it.
 
     The transactions are re-executed on the parent block with their original timestamp,
@@ -216,10 +218,10 @@ class Replay:
     """The upstream block's header, converted to the local header type."""
     transactions: tuple[bytes, ...]
 
-    def run(self, executor: DevExecutor, parent: Header) -> Sealed:
+    def run(self, executor: DevExecutor, parent: Header) -> SealedBlock:
         """Build and commit the block. Blocks on network I/O. Raises RemoteFailed."""
         try:
-            return remade(executor, parent, self.header, self.transactions)
+            return remine_block(executor, parent, self.header, self.transactions)
         except BlockInvalid as error:
             raise RemoteFailed(
                 f"the transactions up to the fork point cannot be replayed ({error}): "
@@ -228,93 +230,113 @@ class Replay:
             ) from None
 
 
-def encoded_all(transactions: Sequence[Mapping[str, Any]]) -> tuple[bytes, ...]:
+def encode_transactions(transactions: Sequence[Mapping[str, Any]]) -> tuple[bytes, ...]:
     """Convert transactions from JSON to raw bytes, omitting unsupported types.
 
     Raises RemoteFailed if the last transaction has an unsupported type, and KeyError,
     TypeError or ValueError for malformed JSON.
     """
     *before, last = transactions
-    kind = _kind(last)
-    if kind not in FEES:
+    kind = _transaction_type(last)
+    if kind not in FEE_FIELDS_BY_TYPE:
         raise RemoteFailed(
             f"the transaction to fork at is of type {kind:#x}, which cannot be "
             "replayed: use the one before it, or fork its block with --fork-block"
         )
-    raws = []
+    raw_txs = []
     for tx in (*before, last):
-        kind = _kind(tx)
-        if kind in FEES:
-            raws.append(encoded(tx, kind))
-            if keccak256(raws[-1]) != _bytes(tx["hash"]):
+        kind = _transaction_type(tx)
+        if kind in FEE_FIELDS_BY_TYPE:
+            raw_txs.append(encode_transaction(tx, kind))
+            if keccak256(raw_txs[-1]) != _hex_to_bytes(tx["hash"]):
                 raise ValueError(f"transaction {tx['hash']} does not match its hash")
         elif kind == BLOB:  # Replay it as an EIP-1559 transaction, without blobs.
             log.warning("fork: %s runs without its blobs", tx["hash"])
-            sender = _bytes(tx["from"]).lstrip(b"\0")
-            raws.append(_typed(tx, DYNAMIC_FEE, [b"", sender, MARK]))
+            sender = _hex_to_bytes(tx["from"]).lstrip(b"\0")
+            raw_txs.append(
+                _encode_typed(tx, DYNAMIC_FEE, [b"", sender, IMPERSONATION_MARKER])
+            )
         else:
             log.warning("fork: %s of type %#x is left out", tx["hash"], kind)
-    return tuple(raws)
+    return tuple(raw_txs)
 
 
-def _kind(tx: Mapping[str, Any]) -> int:
+def _transaction_type(tx: Mapping[str, Any]) -> int:
     """Return a JSON transaction's type. Old nodes omit it for legacy transactions."""
-    return _int(tx.get("type") or "0x0")
+    return _hex_to_int(tx.get("type") or "0x0")
 
 
-def encoded(tx: Mapping[str, Any], kind: int) -> bytes:
+def encode_transaction(tx: Mapping[str, Any], kind: int) -> bytes:
     """Return the raw, signed encoding of a JSON transaction.
 
     Raises KeyError, TypeError or ValueError.
     """
-    signature = [_integer(tx["r"]), _integer(tx["s"])]
+    signature = [_hex_to_rlp_int(tx["r"]), _hex_to_rlp_int(tx["s"])]
     if kind == LEGACY:
-        return rlp.encode([*_common(tx, kind), _integer(tx["v"]), *signature])
+        return rlp.encode(
+            [*_common_fields(tx, kind), _hex_to_rlp_int(tx["v"]), *signature]
+        )
     # Older nodes send `v` instead of `yParity`.
     parity = tx["v"] if tx.get("yParity") is None else tx["yParity"]
-    return _typed(tx, kind, [_integer(parity), *signature])
+    return _encode_typed(tx, kind, [_hex_to_rlp_int(parity), *signature])
 
 
-def _typed(tx: Mapping[str, Any], kind: int, signature: list[rlp.Item]) -> bytes:
-    access: list[rlp.Item] = [
-        [_bytes(entry["address"]), [_bytes(key) for key in entry["storageKeys"]]]
+def _encode_typed(
+    tx: Mapping[str, Any], kind: int, signature: list[rlp.RlpItem]
+) -> bytes:
+    access: list[rlp.RlpItem] = [
+        [
+            _hex_to_bytes(entry["address"]),
+            [_hex_to_bytes(key) for key in entry["storageKeys"]],
+        ]
         for entry in tx.get("accessList") or ()
     ]
-    fields: list[rlp.Item] = [_integer(tx["chainId"]), *_common(tx, kind), access]
+    fields: list[rlp.RlpItem] = [
+        _hex_to_rlp_int(tx["chainId"]),
+        *_common_fields(tx, kind),
+        access,
+    ]
     if kind == SET_CODE:
         fields.append([_authorization(each) for each in tx["authorizationList"]])
     return bytes([kind]) + rlp.encode([*fields, *signature])
 
 
-def _common(tx: Mapping[str, Any], kind: int) -> list[rlp.Item]:
+def _common_fields(tx: Mapping[str, Any], kind: int) -> list[rlp.RlpItem]:
     """Return the fields that all transaction types share, in encoding order."""
-    fees = [_integer(tx[name]) for name in FEES[kind]]
-    to = _bytes(tx.get("to") or "0x")
-    value, data = _integer(tx["value"]), _bytes(tx["input"])
-    return [_integer(tx["nonce"]), *fees, _integer(tx["gas"]), to, value, data]
-
-
-def _authorization(given: Mapping[str, Any]) -> list[rlp.Item]:
-    parity = given.get("yParity", given.get("v"))
+    fees = [_hex_to_rlp_int(tx[name]) for name in FEE_FIELDS_BY_TYPE[kind]]
+    to = _hex_to_bytes(tx.get("to") or "0x")
+    value, data = _hex_to_rlp_int(tx["value"]), _hex_to_bytes(tx["input"])
     return [
-        _integer(given["chainId"]),
-        _bytes(given["address"]),
-        _integer(given["nonce"]),
-        _integer(parity),
-        _integer(given["r"]),
-        _integer(given["s"]),
+        _hex_to_rlp_int(tx["nonce"]),
+        *fees,
+        _hex_to_rlp_int(tx["gas"]),
+        to,
+        value,
+        data,
     ]
 
 
-def _int(text: Any) -> int:
+def _authorization(fields: Mapping[str, Any]) -> list[rlp.RlpItem]:
+    parity = fields.get("yParity", fields.get("v"))
+    return [
+        _hex_to_rlp_int(fields["chainId"]),
+        _hex_to_bytes(fields["address"]),
+        _hex_to_rlp_int(fields["nonce"]),
+        _hex_to_rlp_int(parity),
+        _hex_to_rlp_int(fields["r"]),
+        _hex_to_rlp_int(fields["s"]),
+    ]
+
+
+def _hex_to_int(text: Any) -> int:
     return int(text, 16)
 
 
-def _integer(text: Any) -> bytes:
-    return rlp.from_int(_int(text))
+def _hex_to_rlp_int(text: Any) -> bytes:
+    return rlp.from_int(_hex_to_int(text))
 
 
-def _bytes(text: str) -> bytes:
+def _hex_to_bytes(text: str) -> bytes:
     return bytes.fromhex(text[2:])
 
 
@@ -326,7 +348,7 @@ DEFAULT_BASE_FEE = 10**9
 """The base fee assumed for an upstream block that has none."""
 MAX_UINT64 = 2**64 - 1
 LATEST = "latest"
-CLZ_OF_ONE = "0x60011e60005260206000f3"
+CLZ_PROBE_CODE = "0x60011e60005260206000f3"
 """Contract creation code that runs the CLZ (count leading zeros) opcode on 1. It is
 used to test whether the upstream chain supports that opcode.
 """
@@ -335,31 +357,31 @@ used to test whether the upstream chain supports that opcode.
 class Origin:
     """The forked block with its state and history. Create it with `open`."""
 
-    def __init__(self, client: OriginClient, cache: Cache) -> None:
+    def __init__(self, client: OriginClient, cache: ForkCache) -> None:
         self.client = client
         self._cache = cache
-        self._is_certain = False
+        self._is_hash_confirmed = False
         """Whether the upstream node has confirmed the forked block's hash in this run.
         """
-        self._replay: Replay | None = None
+        self._replay: PartialBlockReplay | None = None
         self.chain_id = self.number_ahead = 0
-        self.header = stand_in({"hash": "0x" + "00" * 32})
+        self.header = header_from_json({"hash": "0x" + "00" * 32})
 
     @classmethod
     def open(cls, client: OriginClient) -> "Origin":
         """Look up the block to fork and return its Origin. Raises RemoteFailed."""
         settings = client.settings
-        cache = Cache(file_of(settings.url) if settings.caches else None)
+        cache = ForkCache(cache_file_path(settings.url) if settings.caches else None)
         origin = cls(client, cache)
         try:
             number = settings.block
             if settings.transaction_hash is not None:
                 number = origin._find_replay(settings.transaction_hash)
             elif number is None:
-                number = origin._newest()
-            elif origin._may_be_another():
-                origin._look_again(number)
-            origin.header = origin._find(number)
+                number = origin._latest_block_number()
+            elif origin._may_have_changed_chain():
+                origin._refetch_block(number)
+            origin.header = origin._load_fork_block(number)
             origin.chain_id = settings.chain_id or origin._find_chain_id()
         except BaseException:
             origin.close()
@@ -376,25 +398,29 @@ class Origin:
         """The height of the forked block."""
         return self.header.number
 
-    def _newest(self) -> int:
+    def _latest_block_number(self) -> int:
         """Return the upstream head's number, or the latest cached one if offline."""
         try:
-            [block] = self.client.ask([("eth_getBlockByNumber", [LATEST, False])])
+            [block] = self.client.request_batch(
+                [("eth_getBlockByNumber", [LATEST, False])]
+            )
         except NodeUnreachable as error:
-            kept = self._cache.newest()
-            if kept is None:
+            cached_newest = self._cache.newest_block()
+            if cached_newest is None:
                 raise
-            log.warning("fork: %s; continuing offline at block %d", error, kept)
-            return kept
-        if isinstance(block, Failure) or not isinstance(block, Mapping):
-            raise self._strange("eth_getBlockByNumber", block)
-        with self._reading("eth_getBlockByNumber", block):
+            log.warning(
+                "fork: %s; continuing offline at block %d", error, cached_newest
+            )
+            return cached_newest
+        if isinstance(block, RpcFailure) or not isinstance(block, Mapping):
+            raise self._bad_response_error("eth_getBlockByNumber", block)
+        with self._translate_parse_errors("eth_getBlockByNumber", block):
             number = int(block["number"], 16)
-        self._is_certain = True
-        self._keep_if_new(number, block)
+        self._is_hash_confirmed = True
+        self._cache_block(number, block)
         return number
 
-    def _may_be_another(self) -> bool:
+    def _may_have_changed_chain(self) -> bool:
         """Return whether the upstream node may now serve a different chain than the
         cached one.
 
@@ -404,41 +430,41 @@ class Origin:
         since_s = self._cache.written_s
         return since_s > 0 and has_restarted(self.client.settings.url, since_s)
 
-    def _look_again(self, number: int) -> None:
+    def _refetch_block(self, number: int) -> None:
         """Fetch block `number` again, and clear the cache if the chain has changed."""
         with contextlib.suppress(NodeUnreachable):
-            [block] = self.client.ask([_block_question(number)])
+            [block] = self.client.request_batch([_block_request(number)])
             if isinstance(block, Mapping):
-                with self._reading("eth_getBlockByNumber", block):
-                    self._keep_if_new(number, block)
-                self._is_certain = True
+                with self._translate_parse_errors("eth_getBlockByNumber", block):
+                    self._cache_block(number, block)
+                self._is_hash_confirmed = True
             else:
-                self._cache.forget()
+                self._cache.clear()
 
-    def _keep_if_new(self, number: int, block: Mapping[str, Any]) -> None:
+    def _cache_block(self, number: int, block: Mapping[str, Any]) -> None:
         """Cache a block. If a different block is cached at the same height, the chain
         has changed, so clear the whole cache first.
         """
-        question = _block_question(number)
-        [known] = self._cache.find(number, [question])
-        if known is not None and block["hash"].encode() not in known:
-            self._cache.forget()
-        self._cache.put(number, [(question, block)])
+        request = _block_request(number)
+        [cached] = self._cache.find(number, [request])
+        if cached is not None and block["hash"].encode() not in cached:
+            self._cache.clear()
+        self._cache.put(number, [(request, block)])
 
-    def _find(self, number: int) -> Header:
-        question = _block_question(number)
-        [block] = self.ask([question], number)
+    def _load_fork_block(self, number: int) -> Header:
+        request = _block_request(number)
+        [block] = self.request_cached([request], number)
         if block is None:
             raise RemoteFailed(
-                f"the chain at {self.client.shown} has no block {number}: pass an "
+                f"the chain at {self.client.masked_url} has no block {number}: pass an "
                 "existing block as --fork-block, or omit it to fork the latest"
             )
-        if isinstance(block, Failure):
-            raise self.no_state(block, number)
-        with self._reading("eth_getBlockByNumber", block):
+        if isinstance(block, RpcFailure):
+            raise self.missing_state_error(block, number)
+        with self._translate_parse_errors("eth_getBlockByNumber", block):
             if self._replay is None:
-                self.number_ahead = _number_ahead(block)
-            return stand_in(block)
+                self.number_ahead = _block_number_offset(block)
+            return header_from_json(block)
 
     def _find_replay(self, transaction: str) -> int:
         """Prepare a fork that starts right after `transaction`.
@@ -446,30 +472,36 @@ class Origin:
         Fetch the transactions that must be replayed from its block. Return the number
         of that block's parent.
         """
-        if self._may_be_another():
-            self._cache.forget()
-        question: Question = "eth_getTransactionByHash", [transaction]
-        [kept] = self._cache.find(ANY_BLOCK, [question])
-        [found] = [orjson.loads(kept)] if kept else self.client.ask([question])
-        if isinstance(found, Failure):
-            raise self._strange(question[0], found)
-        if found is None or found.get("blockHash") is None:
+        if self._may_have_changed_chain():
+            self._cache.clear()
+        request: RpcRequest = "eth_getTransactionByHash", [transaction]
+        [cached] = self._cache.find(ANY_BLOCK, [request])
+        [tx_json] = (
+            [orjson.loads(cached)] if cached else self.client.request_batch([request])
+        )
+        if isinstance(tx_json, RpcFailure):
+            raise self._bad_response_error(request[0], tx_json)
+        if tx_json is None or tx_json.get("blockHash") is None:
             raise RemoteFailed(
-                f"the chain at {self.client.shown} has no block with the transaction "
-                f"{transaction}: is it on another chain, or still pending?"
+                f"the chain at {self.client.masked_url} has no block with the "
+                f"transaction {transaction}: is it on another chain, or still pending?"
             )
-        self._cache.put(ANY_BLOCK, [(question, found)])
-        question = "eth_getBlockByHash", [found["blockHash"], True]
-        [block] = self.ask([question], ANY_BLOCK)
-        with self._reading(question[0], block):
-            end = [tx["hash"] for tx in block["transactions"]].index(found["hash"]) + 1
+        self._cache.put(ANY_BLOCK, [(request, tx_json)])
+        request = "eth_getBlockByHash", [tx_json["blockHash"], True]
+        [block] = self.request_cached([request], ANY_BLOCK)
+        with self._translate_parse_errors(request[0], block):
+            end = [tx["hash"] for tx in block["transactions"]].index(
+                tx_json["hash"]
+            ) + 1
             fee = block.get("baseFeePerGas") or "0x0"
-            theirs = stand_in({**block, "baseFeePerGas": fee})
-            self.number_ahead = _number_ahead(block)
-            self._replay = Replay(theirs, encoded_all(block["transactions"][:end]))
+            theirs = header_from_json({**block, "baseFeePerGas": fee})
+            self.number_ahead = _block_number_offset(block)
+            self._replay = PartialBlockReplay(
+                theirs, encode_transactions(block["transactions"][:end])
+            )
         return theirs.number - 1
 
-    def replayed(self, executor: DevExecutor) -> Sealed | None:
+    def replay_prefix(self, executor: DevExecutor) -> SealedBlock | None:
         """Replay the upstream block up to the transaction at which the fork starts.
 
         Return the resulting block, or None if the fork does not start at a transaction.
@@ -479,9 +511,9 @@ class Origin:
         if self._replay is None:
             return None
         if self._replay.header.parent_hash != self.header.digest:
-            self._cache.forget()
+            self._cache.clear()
             raise RemoteFailed(
-                f"the chain at {self.client.shown} has replaced the block of the "
+                f"the chain at {self.client.masked_url} has replaced the block of the "
                 "transaction to fork at: start the fork again"
             )
         executor.set_chain_id(self.chain_id)
@@ -496,81 +528,95 @@ class Origin:
         The cache may hold the forked block's state but no test result. In that case
         Prague is assumed, so that a cached run needs no network.
         """
-        question: Question = "eth_call", [{"data": CLZ_OF_ONE}, hex(self.number)]
-        [kept] = self._cache.find(self.number, [question])
-        answer = None if kept is None else orjson.loads(kept)
-        if kept is None and not self._cache.has_state(self.number):
-            [answer] = self.ask([question])
+        request: RpcRequest = "eth_call", [{"data": CLZ_PROBE_CODE}, hex(self.number)]
+        [cached] = self._cache.find(self.number, [request])
+        answer = None if cached is None else orjson.loads(cached)
+        if cached is None and not self._cache.has_state(self.number):
+            [answer] = self.request_cached([request])
         return Hardfork.OSAKA if answer == f"0x{255:064x}" else Hardfork.PRAGUE
 
     def _find_chain_id(self) -> int:
-        [answer] = self.ask([("eth_chainId", [])], ANY_BLOCK)
-        with self._reading("eth_chainId", answer):
+        [answer] = self.request_cached([("eth_chainId", [])], ANY_BLOCK)
+        with self._translate_parse_errors("eth_chainId", answer):
             return int(answer, 16)
 
-    def ask(self, questions: Sequence[Question], block: int | None = None) -> list[Any]:
+    def request_cached(
+        self, questions: Sequence[RpcRequest], block: int | None = None
+    ) -> list[Any]:
         """Return each request's result or Failure, from the cache where possible.
 
         All requests must be about immutable blocks. Failures and null results are not
         cached. Raises RemoteFailed.
         """
-        about = self.number if block is None else block
+        block_number = self.number if block is None else block
         # Treat a cached null as a cache miss. Cache files from earlier releases may
         # contain nulls, which only mean that the node had pruned the state.
-        found = self._cache.find(about, questions)
-        kept = [None if answer == b"null" else answer for answer in found]
-        wanted = [q for q, known in zip(questions, kept, strict=True) if known is None]
-        if not wanted:
-            return [orjson.loads(known or b"") for known in kept]
-        answers = self._ask_node(wanted)
-        fresh = zip(wanted, answers, strict=True)
-        self._cache.put(about, [pair for pair in fresh if _is_final(pair[1])])
+        cache_hits = self._cache.find(block_number, questions)
+        usable_hits = [None if answer == b"null" else answer for answer in cache_hits]
+        uncached = [
+            q for q, known in zip(questions, usable_hits, strict=True) if known is None
+        ]
+        if not uncached:
+            return [orjson.loads(known or b"") for known in usable_hits]
+        answers = self._request_upstream(uncached)
+        fresh = zip(uncached, answers, strict=True)
+        self._cache.put(
+            block_number, [pair for pair in fresh if _is_cacheable(pair[1])]
+        )
         rest = iter(answers)
-        return [next(rest) if known is None else orjson.loads(known) for known in kept]
+        return [
+            next(rest) if known is None else orjson.loads(known)
+            for known in usable_hits
+        ]
 
-    def _ask_node(self, questions: Sequence[Question]) -> list[Any]:
+    def _request_upstream(self, requests: Sequence[RpcRequest]) -> list[Any]:
         """Send requests to the upstream node. The first batch also verifies that the
         node's hash of the forked block matches the cached one.
         """
-        if self._is_certain or not self.number:
-            return self.client.ask(questions)
-        block, *answers = self.client.ask([_block_question(self.number), *questions])
+        if self._is_hash_confirmed or not self.number:
+            return self.client.request_batch(requests)
+        block, *answers = self.client.request_batch(
+            [_block_request(self.number), *requests]
+        )
         digest = "0x" + self.header.digest.hex()
         if isinstance(block, Mapping) and block.get("hash") != digest:
-            self._cache.forget()
+            self._cache.clear()
             raise RemoteFailed(
-                f"the chain at {self.client.shown} is not the one in the disk cache: "
+                f"the chain at {self.client.masked_url} is not the one in the disk "
+                "cache: "
                 f"its block {self.number} has a different hash. The cache has been "
                 "cleared: start the fork again"
             )
-        self._is_certain = True
+        self._is_hash_confirmed = True
         return answers
 
     # -- state
 
-    def fetch(self, missing: Missing) -> Known:
+    def fetch(self, missing: MissingRemoteState) -> FetchedRemoteState:
         """Fetch the state that an executor is missing. Raises RemoteFailed."""
         at_block = hex(self.number)
-        questions: list[Question] = []
-        for at in missing.accounts:
-            questions += _account_questions(at, at_block)
-        for at, slot in missing.slots:
-            place = ["0x" + at.hex(), f"0x{slot:064x}", at_block]
-            questions.append(("eth_getStorageAt", place))
-        questions += [_block_question(number) for number in missing.digests]
-        answers = self.ask(questions)
+        requests: list[RpcRequest] = []
+        for address in missing.accounts:
+            requests += _account_requests(address, at_block)
+        for address, slot in missing.slots:
+            params = ["0x" + address.hex(), f"0x{slot:064x}", at_block]
+            requests.append(("eth_getStorageAt", params))
+        requests += [_block_request(number) for number in missing.digests]
+        answers = self.request_cached(requests)
         for answer in answers:
-            if isinstance(answer, Failure):
-                raise self.no_state(answer, self.number)
+            if isinstance(answer, RpcFailure):
+                raise self.missing_state_error(answer, self.number)
             if answer is None:  # Besu reports pruned state as null.
-                raise self.no_state(Failure(0, "its answer is null"), self.number)
-        return self._known(zip(questions, answers, strict=True))
+                raise self.missing_state_error(
+                    RpcFailure(0, "its answer is null"), self.number
+                )
+        return self._to_remote_state(zip(requests, answers, strict=True))
 
-    def remembered(self) -> Known:
+    def cached_state(self) -> FetchedRemoteState:
         """Return the part of the forked block's state that is in the disk cache."""
-        return self._known(self._cache.all(self.number, STATE_METHODS))
+        return self._to_remote_state(self._cache.all(self.number, STATE_METHODS))
 
-    def _known(self, answers: Any) -> Known:
+    def _to_remote_state(self, answers: Any) -> FetchedRemoteState:
         parts: dict[Address, dict[str, str]] = {}
         slots: dict[tuple[Address, int], int] = {}
         digests: dict[int, Hash32] = {}
@@ -578,64 +624,66 @@ class Origin:
         for (method, params), answer in answers:
             if answer is None:
                 continue
-            with self._reading(method, answer):
+            with self._translate_parse_errors(method, answer):
                 if method in ACCOUNT_METHODS and params[1] == at_block:
                     parts.setdefault(_address(params[0]), {})[method] = answer
                 elif method == "eth_getStorageAt" and params[2] == at_block:
-                    place = _address(params[0]), int(params[1], 16)
-                    slots[place] = _number(answer)
+                    slot_key = _address(params[0]), int(params[1], 16)
+                    slots[slot_key] = _parse_quantity(answer)
                 elif method == "eth_getBlockByNumber":
                     digests[int(params[0], 16)] = _hash(answer["hash"])
         accounts = {}
-        for at, found in parts.items():
-            if len(found) == len(ACCOUNT_METHODS):
-                with self._reading(ACCOUNT_METHODS[0], found):
-                    accounts[at] = _account(found)
-        return Known(accounts, slots, digests)
+        for address, account_parts in parts.items():
+            if len(account_parts) == len(ACCOUNT_METHODS):
+                with self._translate_parse_errors(ACCOUNT_METHODS[0], account_parts):
+                    accounts[address] = _account(account_parts)
+        return FetchedRemoteState(accounts, slots, digests)
 
     # -- errors
 
-    def no_state(self, failure: Failure, number: int) -> RemoteFailed:
+    def missing_state_error(self, failure: RpcFailure, number: int) -> RemoteFailed:
         """Return the error for a node that lacks the state of block `number`."""
         return RemoteFailed(
-            f"{self.client.shown} does not provide the state of block {number} "
+            f"{self.client.masked_url} does not provide the state of block {number} "
             f"({failure.message}): use an archive node or a newer --fork-block"
         )
 
-    def _strange(self, method: str, answer: object) -> RemoteFailed:
-        said = answer.message if isinstance(answer, Failure) else repr(answer)
+    def _bad_response_error(self, method: str, answer: object) -> RemoteFailed:
+        detail = answer.message if isinstance(answer, RpcFailure) else repr(answer)
         return RemoteFailed(
-            f"{self.client.shown} does not answer as an Ethereum node does: {method} "
-            f"gave {said:.80}"
+            f"{self.client.masked_url} does not answer as an Ethereum node does: "
+            f"{method} gave {detail:.80}"
         )
 
     @contextlib.contextmanager
-    def _reading(self, method: str, answer: object) -> Iterator[None]:
+    def _translate_parse_errors(self, method: str, answer: object) -> Iterator[None]:
         try:
             yield
         except (KeyError, TypeError, ValueError, AttributeError, OverflowError):
-            raise self._strange(method, answer) from None
+            raise self._bad_response_error(method, answer) from None
 
 
-def _is_final(answer: Any) -> bool:
+def _is_cacheable(answer: Any) -> bool:
     """Return whether a result can be cached. Errors and null may change later."""
-    return answer is not None and not isinstance(answer, Failure)
+    return answer is not None and not isinstance(answer, RpcFailure)
 
 
 ACCOUNT_METHODS = ("eth_getBalance", "eth_getTransactionCount", "eth_getCode")
 STATE_METHODS = (*ACCOUNT_METHODS, "eth_getStorageAt", "eth_getBlockByNumber")
 
 
-def _account_questions(at: Address, block: str) -> list[Question]:
-    return [(method, ["0x" + at.hex(), block]) for method in ACCOUNT_METHODS]
+def _account_requests(address: Address, block: str) -> list[RpcRequest]:
+    return [(method, ["0x" + address.hex(), block]) for method in ACCOUNT_METHODS]
 
 
-def _account(found: Mapping[str, str]) -> RemoteAccount:
-    balance, nonce, code = (found[method] for method in ACCOUNT_METHODS)
-    return RemoteAccount(_number(nonce), _number(balance), bytes.fromhex(code[2:]))
+def _account(account_parts: Mapping[str, str]) -> RemoteAccount:
+    balance, nonce, code = (account_parts[method] for method in ACCOUNT_METHODS)
+    return RemoteAccount(
+        _parse_quantity(nonce), _parse_quantity(balance), bytes.fromhex(code[2:])
+    )
 
 
-def _block_question(number: int) -> Question:
+def _block_request(number: int) -> RpcRequest:
     return "eth_getBlockByNumber", [hex(number), False]
 
 
@@ -643,7 +691,7 @@ def _address(text: str) -> Address:
     return Address(bytes.fromhex(text[2:]))
 
 
-def _number(text: str) -> int:
+def _parse_quantity(text: str) -> int:
     """Parse a hex quantity. Some nodes write zero as "0x"."""
     return 0 if text == "0x" else int(text, 16)
 
@@ -655,16 +703,16 @@ def _hash(text: str) -> Hash32:
     return Hash32(raw)
 
 
-def _number_ahead(block: Mapping[str, Any]) -> int:
+def _block_number_offset(block: Mapping[str, Any]) -> int:
     """Return the offset from a block's real number to Solidity's `block.number`.
 
     The offset is 0 except on Arbitrum, where `block.number` is the L1 block number.
     """
-    below = block.get("l1BlockNumber")
-    return 0 if below is None else int(below, 16) - int(block["number"], 16)
+    l1_number = block.get("l1BlockNumber")
+    return 0 if l1_number is None else int(l1_number, 16) - int(block["number"], 16)
 
 
-def stand_in(block: Mapping[str, Any]) -> Header:
+def header_from_json(block: Mapping[str, Any]) -> Header:
     """Convert an upstream block from JSON to a local header that keeps the real hash.
 
     The hash is copied instead of computed, because the upstream chain's headers may

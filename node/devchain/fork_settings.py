@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
-from chandlery.common.documents import Unreadable, did_you_mean
-from chandlery.common.endpoints import endpoint_url
+from chandlery.common.documents import UnreadableInputError, did_you_mean
+from chandlery.common.endpoints import parse_endpoint_url
 
 LATEST = "latest"
-HASH = re.compile("0x[0-9a-fA-F]{64}")
+HASH_PATTERN = re.compile("0x[0-9a-fA-F]{64}")
 
 
 class ForkRefused(Exception):
@@ -60,14 +60,14 @@ class ForkSettings:
             raise ForkRefused(
                 "a fork begins at a block or at a transaction: name only one of them"
             )
-        if not HASH.fullmatch(self.transaction_hash):
+        if not HASH_PATTERN.fullmatch(self.transaction_hash):
             raise ForkRefused(
                 "the transaction to fork at must be given by its hash: 0x and 64 hex "
                 "digits"
             )
         object.__setattr__(self, "transaction_hash", self.transaction_hash.lower())
 
-    def starting(self, start: Mapping[str, Any]) -> "ForkSettings":
+    def with_fork_point(self, start: Mapping[str, Any]) -> "ForkSettings":
         """Return a copy of these settings with a different fork point.
 
         `start` may have the key "block" or "transaction_hash". With neither, the fork
@@ -78,33 +78,39 @@ class ForkSettings:
     @property
     def header_fields(self) -> dict[str, str]:
         """The headers by name. Raises ForkRefused if one is malformed."""
-        found = {}
+        overrides = {}
         for text in self.headers:
             name, colon, value = text.partition(":")
             if not colon or not name.strip() or not name.isprintable():
                 raise ForkRefused('a fork\'s header has the form "Name: value"')
-            found[name.strip()] = value.strip()
-        return found
+            overrides[name.strip()] = value.strip()
+        return overrides
 
 
-def named_settings(named: Mapping[str, Any], own_chain_id: int | None) -> ForkSettings:
+def settings_from_keywords(
+    named: Mapping[str, Any], own_chain_id: int | None
+) -> ForkSettings:
     """Build ForkSettings from the `fork_*` keyword arguments of a test's dev chain.
 
     The keys of `named` have the "fork_" prefix already removed. Raises TypeError or
     ForkRefused.
     """
-    known = [f.name for f in fields(ForkSettings)]
+    field_names = [f.name for f in fields(ForkSettings)]
     for name in named:
-        if name not in known:
-            hint = did_you_mean(f"fork_{name}", [f"fork_{each}" for each in known])
+        if name not in field_names:
+            hint = did_you_mean(
+                f"fork_{name}", [f"fork_{each}" for each in field_names]
+            )
             raise TypeError(f"unknown setting fork_{name} of a dev chain; {hint}")
     if not isinstance(named.get("url"), str):
         raise TypeError("a fork needs a fork_url")
-    chosen = {**named, "headers": tuple(named.get("headers", ()))}
-    return ForkSettings(**{"own_chain_id": own_chain_id, **with_start(chosen)})
+    options = {**named, "headers": tuple(named.get("headers", ()))}
+    return ForkSettings(
+        **{"own_chain_id": own_chain_id, **split_url_and_block(options)}
+    )
 
 
-def with_start(named: Mapping[str, Any]) -> dict[str, Any]:
+def split_url_and_block(named: Mapping[str, Any]) -> dict[str, Any]:
     """Split a `URL@BLOCK` setting into `url` and `block`. Raises ForkRefused.
 
     An explicit block or transaction hash takes precedence over the URL's block.
@@ -116,11 +122,11 @@ def with_start(named: Mapping[str, Any]) -> dict[str, Any]:
 
 def parse_fork_url(text: str) -> tuple[str, int | None]:
     """Parse `URL` or `URL@BLOCK`, as anvil does. Raises ForkRefused."""
-    url, at, block = text.strip().rpartition("@")
-    is_block = bool(at) and (block.isdecimal() or block == LATEST)
+    url, at_sign, block = text.strip().rpartition("@")
+    is_block = bool(at_sign) and (block.isdecimal() or block == LATEST)
     if not is_block:
         url, block = text, LATEST
     try:
-        return endpoint_url(url), None if block == LATEST else int(block)
-    except Unreadable as error:
+        return parse_endpoint_url(url), None if block == LATEST else int(block)
+    except UnreadableInputError as error:
         raise ForkRefused(f"the URL to fork: {error}") from None

@@ -3,8 +3,8 @@
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
-from chandlery.node.devchain.sources.interfaces import address_of
-from chandlery.node.devchain.sources.registry import LAST_STEPS
+from chandlery.node.devchain.sources.interfaces import parse_address
+from chandlery.node.devchain.sources.registry import MAX_SEARCHED_STEPS
 from chandlery.node.devchain.sources.source_map import SourceMap
 from chandlery.node.primitives.types import Address
 
@@ -16,7 +16,7 @@ Steps: TypeAlias = Sequence[Mapping[str, Any]]
 CALL_OPCODES = frozenset(
     {"CALL", "CALLCODE", "DELEGATECALL", "STATICCALL", "CREATE", "CREATE2"}
 )
-DELEGATION = bytes.fromhex("ef0100")
+DELEGATION_PREFIX = bytes.fromhex("ef0100")
 """The prefix of the code of an account that delegates to a contract (EIP-7702)."""
 
 
@@ -30,29 +30,29 @@ class FailedCall(NamedTuple):
     """The code that ran for each called address."""
 
     @classmethod
-    def of(
+    def from_trace(
         cls, calls: Frame, steps: Steps, code_of: Callable[[Address], bytes]
     ) -> "FailedCall":
         """Read the code of the called contracts with `code_of`."""
         codes: dict[Address, bytes] = {}
-        for frame in frames(calls):
-            if not frame.get("to") or (at := called_address(frame)) in codes:
+        for frame in walk_frames(calls):
+            if not frame.get("to") or (address := called_address(frame)) in codes:
                 continue
             if not is_creation(frame):
-                codes[at] = running_code(at, code_of)
+                codes[address] = running_code(address, code_of)
             elif not frame.get("error"):
                 # The failure has removed this contract from the state.
-                codes[at] = output_of(frame)
+                codes[address] = frame_output(frame)
         return cls(calls, steps, codes)
 
 
 def running_code(at: Address, code_of: Callable[[Address], bytes]) -> bytes:
     """Return the code that a call to `at` runs, following an EIP-7702 delegation."""
     code = code_of(at)
-    return code_of(Address(code[3:])) if code.startswith(DELEGATION) else code
+    return code_of(Address(code[3:])) if code.startswith(DELEGATION_PREFIX) else code
 
 
-def frames(call: Frame) -> Iterator[Frame]:
+def walk_frames(call: Frame) -> Iterator[Frame]:
     """Yield a call and all its subcalls in the order in which they began."""
     waiting = [call]
     while waiting:
@@ -62,7 +62,7 @@ def frames(call: Frame) -> Iterator[Frame]:
 
 def called_address(frame: Frame) -> Address:
     """Return the address whose code a frame ran; empty for a failed creation."""
-    return address_of(frame.get("to") or "")
+    return parse_address(frame.get("to") or "")
 
 
 def is_creation(frame: Frame) -> bool:
@@ -70,29 +70,29 @@ def is_creation(frame: Frame) -> bool:
     return str(frame["type"]).startswith("CREATE")
 
 
-def output_of(frame: Frame) -> bytes:
+def frame_output(frame: Frame) -> bytes:
     """Return a frame's return data or revert data."""
     return bytes.fromhex(str(frame.get("output") or "0x")[2:])
 
 
-def cause_of(frame: Frame) -> Frame | None:
+def reverting_subcall(frame: Frame) -> Frame | None:
     """Return the subcall whose revert data a failed frame has passed on, if any."""
     calls = frame.get("calls") or ()
     # Empty revert data identifies no subcall, so only the last one can be the cause.
-    for call in reversed(calls if output_of(frame) else calls[-1:]):
-        if call.get("error") and output_of(call) == output_of(frame):
+    for call in reversed(calls if frame_output(frame) else calls[-1:]):
+        if call.get("error") and frame_output(call) == frame_output(frame):
             return call  # type: ignore[no-any-return]
     return None
 
 
-def origin(frame: Frame) -> Frame:
+def revert_origin(frame: Frame) -> Frame:
     """Return the frame that produced a failed frame's revert data."""
-    while (cause := cause_of(frame)) is not None:
+    while (cause := reverting_subcall(frame)) is not None:
         frame = cause
     return frame
 
 
-class _Run:
+class _FrameSteps:
     """The program counters of one frame."""
 
     def __init__(self, frame: Frame) -> None:
@@ -103,11 +103,11 @@ class _Run:
         """Maps the `id` of each subcall to the length of `counters` when it began."""
 
     def line(self, known: SourceMap) -> str | None:
-        cause = cause_of(self.frame) if self.frame.get("error") else None
+        cause = reverting_subcall(self.frame) if self.frame.get("error") else None
         end = self.call_sites.get(id(cause), len(self.counters))
-        last = self.counters[max(0, end - LAST_STEPS) : end][::-1]
+        last = self.counters[max(0, end - MAX_SEARCHED_STEPS) : end][::-1]
         if self.frame.get("error") and cause is None:
-            return known.describe(last, output_of(self.frame))
+            return known.describe(last, frame_output(self.frame))
         return known.last_statement(last)
 
 
@@ -118,14 +118,14 @@ def source_lines(
 
     It is the line that failed or made the failing call, or else the last one that ran.
     """
-    runs = [_Run(failed.calls)]
+    runs = [_FrameSteps(failed.calls)]
     stack = runs[:]
     called: Frame | None = None
     for step in failed.steps:
         if step["depth"] > len(stack):
             if called is None:  # The two traces disagree, so any line could be wrong.
                 return {}
-            runs.append(_Run(called))
+            runs.append(_FrameSteps(called))
             stack.append(runs[-1])
         del stack[step["depth"] :]
         run = stack[-1]

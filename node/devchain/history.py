@@ -20,11 +20,11 @@ from typing import NamedTuple
 
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.devchain.blocks import (
+    BlockSettings,
     ChainPosition,
-    Environment,
+    ChainStep,
     ForkBase,
-    Sealed,
-    Step,
+    SealedBlock,
 )
 from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.devchain.clock import ClockState
@@ -39,13 +39,13 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.primitives.types import Address
 from chandlery.node.rpc.errors import server_error
-from chandlery.node.txpool.queues import Entry
+from chandlery.node.txpool.queues import PoolEntry
 
 MAX_SNAPSHOTS = 10_000
-MAX_GAS = 2**53 - 1
-MAX_BYTES = 2**30
-MAX_MS = 600_000
-MAX_EMPTY = 1_000
+REPLAY_MAX_GAS = 2**53 - 1
+REPLAY_MAX_BYTES = 2**30
+REPLAY_TIME_LIMIT_MS = 600_000
+MAX_FILLER_BLOCKS = 1_000
 """Maximum number of empty blocks to mine before a replayed block. The empty blocks fill
 the gap, so that the replayed block keeps its original number.
 """
@@ -57,10 +57,10 @@ class Snapshot:
 
     mark: int
     height: int
-    environment: Environment
+    environment: BlockSettings
     clock: ClockState
     impersonated: frozenset[Address]
-    waiting: tuple[Entry, ...]
+    waiting: tuple[PoolEntry, ...]
 
 
 class Snapshots:
@@ -68,7 +68,7 @@ class Snapshots:
 
     def __init__(self, chain: MiningChain) -> None:
         self.chain = chain
-        self.kept: dict[int, Snapshot] = {}
+        self.by_number: dict[int, Snapshot] = {}
         """The snapshots that can still be reverted to, by number."""
         self._next = 0
 
@@ -77,17 +77,17 @@ class Snapshots:
 
         Raises RpcError if MAX_SNAPSHOTS snapshots are already stored.
         """
-        if len(self.kept) >= MAX_SNAPSHOTS:
+        if len(self.by_number) >= MAX_SNAPSHOTS:
             raise server_error(
                 f"the limit of {MAX_SNAPSHOTS} snapshots is reached; revert to one of "
                 "them first"
             )
-        made = await self.now()
+        saved = await self.capture()
         number, self._next = self._next, self._next + 1
-        self.kept[number] = made
+        self.by_number[number] = saved
         return number
 
-    async def now(self) -> Snapshot:
+    async def capture(self) -> Snapshot:
         """Return a snapshot of the current state without storing it."""
         chain = self.chain
         async with chain.lock:
@@ -97,7 +97,7 @@ class Snapshots:
                 chain.environment,
                 chain.clock.state,
                 chain.impersonated,
-                tuple(chain.waiting),
+                tuple(chain.pending_transactions),
             )
 
     async def revert(self, number: int) -> bool:
@@ -106,25 +106,27 @@ class Snapshots:
         Return False if there is no snapshot with this number.
         """
         async with self.chain.lock:
-            found = self.kept.get(number)
-            if found is None:
+            saved = self.by_number.get(number)
+            if saved is None:
                 return False
-            self.chain.do(("rewind", (found.height, found.mark)))
-            self.kept = {n: kept for n, kept in self.kept.items() if n < number}
-            self.set_as(found)
+            self.chain.apply_and_publish(("rewind", (saved.height, saved.mark)))
+            self.by_number = {
+                n: kept for n, kept in self.by_number.items() if n < number
+            }
+            self.restore_settings_and_pool(saved)
             return True
 
-    def set_as(self, found: Snapshot) -> None:
+    def restore_settings_and_pool(self, found: Snapshot) -> None:
         """Restore the settings and the transaction pool from a snapshot. Accounts and
         blocks are not restored.
         """
         chain, chain_id = self.chain, found.environment.chain_id
         if chain_id != chain.chain_id:
-            chain.do(("chain_id", chain_id))
+            chain.apply_and_publish(("chain_id", chain_id))
         chain.environment = found.environment
         chain.clock.state = found.clock
         chain.impersonated = found.impersonated
-        chain.fill_pool(found.waiting)
+        chain.rebuild_pool(found.waiting)
 
     async def rollback(self, depth: int) -> None:
         """Remove the latest `depth` blocks. Raises RpcError if there are too few.
@@ -134,59 +136,59 @@ class Snapshots:
         chain = self.chain
         async with chain.lock:
             height = chain.head.number - depth
-            gone = chain.sealed.at(height + 1)
-            if depth <= 0 or gone is None or height < chain.sealed.first:
+            first_removed = chain.sealed.block_at(height + 1)
+            if depth <= 0 or first_removed is None or height < chain.sealed.first:
                 raise server_error(
                     f"cannot roll back {depth} blocks at height {chain.head.number}"
                 )
-            run = gone.skipped
+            run = first_removed.skipped
             below = height if run is None else run.parent.number
-            chain.do(("rewind", (below, gone.mark)))
+            chain.apply_and_publish(("rewind", (below, first_removed.mark)))
             if run is not None and height > below:
-                chain.do(("skip", (height, run.spacing_s)))
-            self.kept = {
+                chain.apply_and_publish(("skip", (height, run.spacing_s)))
+            self.by_number = {
                 number: kept
-                for number, kept in self.kept.items()
-                if kept.height <= height and kept.mark <= gone.mark
+                for number, kept in self.by_number.items()
+                if kept.height <= height and kept.mark <= first_removed.mark
             }
             left = chain.head
-            chain.clock.go_on_from(left.timestamp)
+            chain.clock.resume_from(left.timestamp)
             chain.environment = replace(chain.environment, gas_limit=left.gas_limit)
             if height == chain.first.height and chain.environment.next_base_fee is None:
                 fee = chain.first_environment.next_base_fee
                 chain.environment = replace(chain.environment, next_base_fee=fee)
-            chain.fill_pool(chain.waiting)
+            chain.rebuild_pool(chain.pending_transactions)
 
     async def reset(self) -> None:
         """Return the chain to its first block and its initial settings."""
         chain = self.chain
         async with chain.lock:
             first = chain.first
-            chain.do(("rewind", (first.height, first.mark)))
-            chain.do(("chain_id", first.chain_id))
-            self.kept = {}
-            chain.begin_anew()
+            chain.apply_and_publish(("rewind", (first.height, first.mark)))
+            chain.apply_and_publish(("chain_id", first.chain_id))
+            self.by_number = {}
+            chain.reset_to_first_block()
 
-    async def move_to(self, base: ForkBase) -> None:
+    async def switch_base(self, base: ForkBase) -> None:
         """Restart the chain from the genesis or forked block in `base`, and delete all
         snapshots.
         """
         async with self.chain.lock:
-            self.chain.move_to(base)
-            self.kept = {}
+            self.chain.switch_base(base)
+            self.by_number = {}
 
 
-class CannotBringBack(Exception):
+class CheckpointRestoreError(Exception):
     """A checkpoint cannot be restored. The message suggests a workaround."""
 
 
-class _Made(NamedTuple):
+class _HistoryEntry(NamedTuple):
     """One entry in the linked list of changes to the chain. `place` is the chain's
     height, state snapshot id and chain id after the change.
     """
 
-    before: "_Made | None"
-    step: Step
+    before: "_HistoryEntry | None"
+    step: ChainStep
     place: ChainPosition
     depth: int
 
@@ -196,7 +198,7 @@ class Checkpoint(NamedTuple):
 
     now: Snapshot
     numbered: Mapping[int, Snapshot]
-    newest: _Made | None
+    newest: _HistoryEntry | None
     base: ForkBase
 
 
@@ -205,101 +207,108 @@ class Checkpoints:
 
     def __init__(self, snapshots: Snapshots) -> None:
         self._snapshots, self._chain = snapshots, snapshots.chain
-        self._first = self._chain.place
-        self._newest: _Made | None = None
-        self._left: tuple[ChainPosition, _Made | None] = self._first, None
+        self._first = self._chain.position
+        self._newest: _HistoryEntry | None = None
+        self._previous_history: tuple[ChainPosition, _HistoryEntry | None] = (
+            self._first,
+            None,
+        )
         """A backup of the change history (`_first` and `_newest`). It is saved when a
         reset switches to another fork, and restored when the chain switches back.
         """
-        self._chain.on_step.subscribe(self._remember)
+        self._chain.on_step.subscribe(self._record_step)
 
-    def _remember(self, step: Step) -> None:
+    def _record_step(self, step: ChainStep) -> None:
         kind, content = step
         if kind == "base":
-            self._on_moved(*content)
+            self._on_base_switched(*content)
             return
-        place, newest = self._chain.place, self._newest
-        while newest and newest.place.mark > place.mark:
+        position, newest = self._chain.position, self._newest
+        while newest and newest.place.mark > position.mark:
             newest = newest.before
         if kind == "chain_id" and newest and newest.step[0] == kind:
             # Of two consecutive chain id changes, keep only the later one.
             newest = newest.before
         if kind != "rewind":
             depth = newest.depth + 1 if newest else 1
-            newest = _Made(newest, step, place, depth)
+            newest = _HistoryEntry(newest, step, position, depth)
         self._newest = newest
 
-    def _on_moved(self, old: ForkBase, new: ForkBase) -> None:
-        home = self._chain.home
-        if home is not None and old.executor is home.executor:
-            self._left = self._first, self._newest
-        if home is not None and new.executor is home.executor:
-            self._first, self._newest = self._left
+    def _on_base_switched(self, old: ForkBase, new: ForkBase) -> None:
+        base_position = self._chain.reset_base
+        if base_position is not None and old.executor is base_position.executor:
+            self._previous_history = self._first, self._newest
+        if base_position is not None and new.executor is base_position.executor:
+            self._first, self._newest = self._previous_history
         else:
-            self._first, self._newest = self._chain.place, None
+            self._first, self._newest = self._chain.position, None
 
     @property
-    def steps(self) -> list[Step]:
+    def steps(self) -> list[ChainStep]:
         """The changes (blocks, edits and so on) that led to the current state."""
-        found, newest = [], self._newest
+        steps, newest = [], self._newest
         while newest:
-            found.append(newest.step)
+            steps.append(newest.step)
             newest = newest.before
-        return found[::-1]
+        return steps[::-1]
 
-    async def keep(self) -> Checkpoint:
+    async def capture(self) -> Checkpoint:
         """Return a checkpoint of the current state."""
-        now = await self._snapshots.now()
-        base = self._chain.home = self._chain.base
-        return Checkpoint(now, dict(self._snapshots.kept), self._newest, base)
+        now = await self._snapshots.capture()
+        base = self._chain.reset_base = self._chain.base
+        return Checkpoint(now, dict(self._snapshots.by_number), self._newest, base)
 
     async def restore(self, kept: Checkpoint) -> None:
         """Restore a checkpoint, replaying any of its changes that have been undone.
 
-        Raises CannotBringBack if the replay fails.
+        Raises CheckpointRestoreError if the replay fails.
         """
         chain = self._chain
         async with chain.lock:
             if chain.executor is not kept.base.executor:
-                chain.move_to(kept.base)
-            common, lost = _parted(self._newest, kept.newest)
-            place = common.place if common else self._first
+                chain.switch_base(kept.base)
+            common, lost = _divergence_point(self._newest, kept.newest)
+            position = common.place if common else self._first
             try:
-                await self._replay(place, lost)
+                await self._replay(position, lost)
                 if chain.executor.mark() != kept.now.mark:
                     raise ExecutorFailed("replaying the steps gave a different state")
             except (BlockInvalid, ExecutorFailed) as error:
-                raise CannotBringBack(
+                raise CheckpointRestoreError(
                     "the earlier blocks cannot be replayed after a reset, rollback or "
                     f"reorg ({error}): give this test a chain of its own, with a mark "
                     "like devchain(chain_id=7)"
                 ) from error
-            self._snapshots.set_as(kept.now)
-            self._snapshots.kept = dict(kept.numbered)
+            self._snapshots.restore_settings_and_pool(kept.now)
+            self._snapshots.by_number = dict(kept.numbered)
         # The chain is back at the checkpoint, so adopt the checkpoint's change history.
         self._newest = kept.newest
 
-    async def _replay(self, place: ChainPosition, steps: Sequence[Step]) -> None:
-        """Rewind the chain to the position `place`, then apply `steps`."""
+    async def _replay(
+        self, position: ChainPosition, steps: Sequence[ChainStep]
+    ) -> None:
+        """Rewind the chain to the position `position`, then apply `steps`."""
         chain = self._chain
-        chain.do(("rewind", (place.height, place.mark)))
+        chain.apply_and_publish(("rewind", (position.height, position.mark)))
         if steps:
-            chain.do(("chain_id", place.chain_id))
+            chain.apply_and_publish(("chain_id", position.chain_id))
         for step in steps:
-            await chain.on_thread(partial(chain.redo, step))
-            chain.tell(step)
+            await chain.run_on_worker(partial(chain.apply_step, step))
+            chain.publish_step(step)
 
 
-def _parted(now: _Made | None, then: _Made | None) -> tuple[_Made | None, list[Step]]:
-    """Find the point at which the change histories `now` and `then` diverge.
+def _divergence_point(
+    now: _HistoryEntry | None, earlier: _HistoryEntry | None
+) -> tuple[_HistoryEntry | None, list[ChainStep]]:
+    """Find the point at which the change histories `now` and `earlier` diverge.
 
-    Return their last shared entry, and the later changes that only `then` contains.
+    Return their last shared entry, and the later changes that only `earlier` contains.
     """
-    lost: list[Step] = []
-    while now is not then:
-        if then and (not now or then.depth >= now.depth):
-            lost.append(then.step)
-            then = then.before
+    lost: list[ChainStep] = []
+    while now is not earlier:
+        if earlier and (not now or earlier.depth >= now.depth):
+            lost.append(earlier.step)
+            earlier = earlier.before
         elif now:
             now = now.before
     return now, lost[::-1]
@@ -308,111 +317,124 @@ def _parted(now: _Made | None, then: _Made | None) -> tuple[_Made | None, list[S
 # -- replaying blocks on a different state
 
 
-class Made(NamedTuple):
+class RecordedStep(NamedTuple):
     """A change to the chain. If the change is a block, its receipts are included."""
 
-    step: Step
+    step: ChainStep
     receipts: tuple[bytes, ...]
 
 
-def made_by(chain: MiningChain, steps: Sequence[Step]) -> list[Made]:
+def attach_receipts(
+    chain: MiningChain, steps: Sequence[ChainStep]
+) -> list[RecordedStep]:
     """Pair each change in `steps` with its block's receipts, if it is a block.
 
     The blocks must still be on the chain.
     """
-    found = []
+    contents = []
     for kind, content in steps:
-        sealed = chain.sealed.at(content.header.number) if kind == "block" else None
-        found.append(Made((kind, content), sealed.receipts if sealed else ()))
-    return found
+        sealed = (
+            chain.sealed.block_at(content.header.number) if kind == "block" else None
+        )
+        contents.append(
+            RecordedStep((kind, content), sealed.receipts if sealed else ())
+        )
+    return contents
 
 
-def remade(
+def remine_block(
     executor: DevExecutor, parent: Header, like: Header, raws: Sequence[bytes]
-) -> Sealed:
+) -> SealedBlock:
     """Mine the transactions `raws` in a new block on top of `parent`.
 
     The block copies its number, timestamp, base fee and coinbase from the header
     `like`. This call is blocking. Raises BlockInvalid if a transaction cannot be
     included.
     """
-    env = replace(BlockEnv.of(like), gas_limit=min(like.gas_limit, MAX_GAS))
-    mark, limits = executor.mark(), BuildLimits(env.gas_limit, MAX_BYTES, MAX_MS)
+    env = replace(
+        BlockEnv.from_header(like), gas_limit=min(like.gas_limit, REPLAY_MAX_GAS)
+    )
+    mark, limits = (
+        executor.mark(),
+        BuildLimits(env.gas_limit, REPLAY_MAX_BYTES, REPLAY_TIME_LIMIT_MS),
+    )
     built = executor.build(parent, env, tuple(raws), limits)
     if len(built.included) < len(raws):
         executor.discard(built.executed.digest)
-        why = [error.message for _, error in built.refused]
-        raise BlockInvalid(why[0] if why else "it takes too long")
+        reasons = [error.message for _, error in built.refused]
+        raise BlockInvalid(reasons[0] if reasons else "it takes too long")
     executor.commit(built.executed.digest)
     block = Block.decode(built.block)
-    return Sealed.of(executor, block, built.executed.receipts, mark)
+    return SealedBlock.from_executed(executor, block, built.executed.receipts, mark)
 
 
-async def repeat(chain: MiningChain, made: Sequence[Made]) -> bool:
+async def replay_steps(chain: MiningChain, made: Sequence[RecordedStep]) -> bool:
     """Replay recorded blocks and edits on the latest state; return True on success.
 
     If a transaction now gets a different receipt, the whole replay is undone. That can
     happen if the transaction depended on state that no longer exists.
     """
     async with chain.lock:
-        start = chain.place
+        start = chain.position
         try:
-            for each in made:
-                await _repeat_one(chain, each)
+            for sealed_block in made:
+                await _replay_step(chain, sealed_block)
         except BlockInvalid:
-            chain.do(("rewind", (start.height, start.mark)))
+            chain.apply_and_publish(("rewind", (start.height, start.mark)))
             return False
         finally:
-            chain.fill_pool(chain.waiting)
+            chain.rebuild_pool(chain.pending_transactions)
         return True
 
 
-async def _repeat_one(chain: MiningChain, made: Made) -> None:
-    kind, content = made.step
+async def _replay_step(chain: MiningChain, sealed_block: RecordedStep) -> None:
+    kind, content = sealed_block.step
     if kind != "block":
-        await chain.on_thread(partial(chain.redo, made.step))
-        chain.tell(made.step)
+        await chain.run_on_worker(partial(chain.apply_step, sealed_block.step))
+        chain.publish_step(sealed_block.step)
         return
-    like, raws = content.header, content.transactions
-    if not 0 < like.number - chain.head.number <= MAX_EMPTY:
+    template, raw_txs = content.header, content.transactions
+    if not 0 < template.number - chain.head.number <= MAX_FILLER_BLOCKS:
         raise BlockInvalid("the block would get a different number")
-    while chain.head.number + 1 < like.number:
+    while chain.head.number + 1 < template.number:
         number, time_s = chain.head.number + 1, chain.head.timestamp + 1
-        between = replace(like, number=number, timestamp=min(time_s, like.timestamp))
-        await _add(chain, between, ())
-    nonces = await chain.on_thread(partial(_nonces_before, chain, raws))
+        filler_header = replace(
+            template, number=number, timestamp=min(time_s, template.timestamp)
+        )
+        await _add(chain, filler_header, ())
+    nonces = await chain.run_on_worker(partial(_nonce_overrides, chain, raw_txs))
     if nonces:
-        await chain.on_thread(partial(chain.executor.edit, nonces))
-        chain.tell(("edit", nonces))
-    if await _add(chain, like, raws) != made.receipts:
+        await chain.run_on_worker(partial(chain.executor.edit, nonces))
+        chain.publish_step(("edit", nonces))
+    if await _add(chain, template, raw_txs) != sealed_block.receipts:
         raise BlockInvalid("the block has different receipts")
 
 
 async def _add(
-    chain: MiningChain, like: Header, raws: Sequence[bytes]
+    chain: MiningChain, template: Header, raw_txs: Sequence[bytes]
 ) -> tuple[bytes, ...]:
-    work = partial(remade, chain.executor, chain.head, like, raws)
-    sealed = await chain.on_thread(work)
+    work = partial(remine_block, chain.executor, chain.head, template, raw_txs)
+    sealed = await chain.run_on_worker(work)
     chain.sealed.add(sealed)
-    chain.tell(("block", sealed.block))
+    chain.publish_step(("block", sealed.block))
     return sealed.receipts
 
 
-def _nonces_before(
-    chain: MiningChain, raws: Sequence[bytes]
+def _nonce_overrides(
+    chain: MiningChain, raw_txs: Sequence[bytes]
 ) -> dict[Address, AccountOverride]:
-    """Return the nonce overrides that are needed to replay the transactions `raws`.
+    """Return the nonce overrides that are needed to replay the transactions `raw_txs`.
 
     A sender's nonce is too low if its earlier transactions were undone. The override
-    raises the nonce to match the sender's first transaction in `raws`.
+    raises the nonce to match the sender's first transaction in `raw_txs`.
     """
     first: dict[Address, int] = {}
-    for info in chain.executor.recover(raws):
+    for info in chain.executor.recover_senders(raw_txs):
         if not isinstance(info, TxError):
             first.setdefault(info.sender, info.nonce)
-    known = chain.view(chain.head.digest).accounts(list(first))
+    account_states = chain.view(chain.head.digest).accounts(list(first))
     return {
         at: AccountOverride(nonce=nonce)
-        for (at, nonce), (now, _) in zip(first.items(), known, strict=True)
+        for (at, nonce), (now, _) in zip(first.items(), account_states, strict=True)
         if now < nonce
     }

@@ -12,12 +12,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from chandlery.common.documents import Unreadable, parse_json
-from chandlery.common.showing import shown_error
+from chandlery.common.documents import UnreadableInputError, parse_json
+from chandlery.common.showing import format_redacted_error
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.genesis import Genesis, GenesisError, parse_genesis
 from chandlery.node.chain.hardforks import HARDFORKS
-from chandlery.node.devchain.blocks import Step, numbered
+from chandlery.node.devchain.blocks import ChainStep, with_genesis_number
 from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.devchain.fork_settings import ForkRefused, ForkSettings
 from chandlery.node.execution.executor import (
@@ -29,8 +29,8 @@ from chandlery.node.primitives.types import Address, address
 from chandlery.node.rpc.params import MAX_UINT64
 
 FILE_NAME = "devchain.jsonl"
-GAS_CAP = "tx_gas_cap"
-REFUSALS = (
+GAS_CAP_KEY = "tx_gas_cap"
+REPLAY_ERRORS = (
     BlockInvalid,
     ExecutorFailed,
     AttributeError,
@@ -66,9 +66,11 @@ class Journal:
                     json.dumps(steps[0]["genesis"]), forks=HARDFORKS
                 )
                 if "number" in steps[0]:
-                    self.genesis = numbered(self.genesis, _count(steps[0]["number"]))
+                    self.genesis = with_genesis_number(
+                        self.genesis, _count(steps[0]["number"])
+                    )
             except (KeyError, ValueError, GenesisError) as error:
-                raise _damaged(path, f"it has no genesis: {error}") from None
+                raise _damaged_error(path, f"it has no genesis: {error}") from None
 
     @classmethod
     def open(cls, directory: Path) -> "Journal":
@@ -87,10 +89,10 @@ class Journal:
             steps = [
                 parse_json(line, f"line {at}") for at, line in enumerate(complete, 1)
             ]
-        except Unreadable as error:
-            raise _damaged(path, str(error)) from None
+        except UnreadableInputError as error:
+            raise _damaged_error(path, str(error)) from None
         if not all(isinstance(step, dict) for step in steps):
-            raise _damaged(path, "a line is not a JSON object")
+            raise _damaged_error(path, "a line is not a JSON object")
         return cls(path, steps)
 
     def fork_settings(self, asked: ForkSettings | None) -> ForkSettings | None:
@@ -101,30 +103,32 @@ class Journal:
         """
         if not self._steps:
             return asked
-        place, forked = self._path.parent, self._steps[0].get("forked")
+        journal_dir, forked = self._path.parent, self._steps[0].get("forked")
         if forked is None and asked is not None:
             raise ForkRefused(
-                f"the chain in {place} is not a fork: use a new directory"
+                f"the chain in {journal_dir} is not a fork: use a new directory"
             )
         if forked is None:
             return None
         number = forked["number"]
         if asked is None:
             raise ForkRefused(
-                f"the chain in {place} is a fork from block {number}: pass its "
+                f"the chain in {journal_dir} is a fork from block {number}: pass its "
                 "--fork-url"
             )
         transaction = forked.get("transaction")
-        kept = asked.starting(
+        pinned_settings = asked.with_fork_point(
             {"transaction_hash": transaction} if transaction else {"block": number}
         )
-        if asked not in (kept, asked.starting({})):
-            where = f"transaction {transaction}" if transaction else f"block {number}"
-            raise ForkRefused(
-                f"the chain in {place} is a fork from {where}: omit --fork-block and "
-                "--fork-transaction-hash, or use a new directory"
+        if asked not in (pinned_settings, asked.with_fork_point({})):
+            fork_point = (
+                f"transaction {transaction}" if transaction else f"block {number}"
             )
-        return kept
+            raise ForkRefused(
+                f"the chain in {journal_dir} is a fork from {fork_point}: omit "
+                "--fork-block and --fork-transaction-hash, or use a new directory"
+            )
+        return pinned_settings
 
     @property
     def number_ahead(self) -> int | None:
@@ -142,37 +146,39 @@ class Journal:
         """Whether the saved chain caps the gas per transaction (EIP-7825); None if no
         chain is saved yet.
         """
-        return self._steps[0].get(GAS_CAP) is not False if self._steps else None
+        return self._steps[0].get(GAS_CAP_KEY) is not False if self._steps else None
 
     def restore(self, chain: MiningChain, has_gas_cap: bool = True) -> None:
         """Replay the saved changes on `chain`, then start recording new changes.
 
         Raises JournalError.
         """
-        first = _first(chain) | ({} if has_gas_cap else {GAS_CAP: False})
+        first = _header_line(chain) | ({} if has_gas_cap else {GAS_CAP_KEY: False})
         if self._steps and _forked_hash(self._steps[0]) != _forked_hash(first):
             raise JournalError(
                 f"the chain in {self._path.parent} is a fork of another chain than the "
                 "one at --fork-url"
             )
-        for at, step in enumerate(self._steps[1:], 2):
+        for line_number, step in enumerate(self._steps[1:], 2):
             try:
-                _redo(chain, step)
-            except REFUSALS as error:
-                raise _damaged(self._path, f"line {at}: {shown_error(error)}") from None
+                _replay_step(chain, step)
+            except REPLAY_ERRORS as error:
+                raise _damaged_error(
+                    self._path, f"line {line_number}: {format_redacted_error(error)}"
+                ) from None
         self._steps = []
         file = self._path.open("a", buffering=1)
         if self.genesis is None:
             file.write(json.dumps(first) + "\n")
 
-        def write(step: Step) -> None:
+        def write(step: ChainStep) -> None:
             file.write(json.dumps(_encode(step)) + "\n")
 
         chain.on_step.subscribe(write)
         chain.on_close.append(file.close)
 
 
-def _first(chain: MiningChain) -> dict[str, Any]:
+def _header_line(chain: MiningChain) -> dict[str, Any]:
     """Return the journal's first line, which describes the chain's starting point."""
     line: dict[str, Any] = {"genesis": chain.genesis.to_json()}
     if chain.genesis.header.number:
@@ -182,9 +188,11 @@ def _first(chain: MiningChain) -> dict[str, Any]:
             "number": chain.forked.number,
             "hash": chain.forked.digest.hex(),
         }
-        begun = chain.sealed.at(chain.first.height)
-        if begun is not None and begun.hashes:  # The fork starts at a transaction.
-            block["transaction"] = f"0x{begun.hashes[-1].hex()}"
+        first_block = chain.sealed.block_at(chain.first.height)
+        if (
+            first_block is not None and first_block.hashes
+        ):  # The fork starts at a transaction.
+            block["transaction"] = f"0x{first_block.hashes[-1].hex()}"
         # Only the executor of a forked chain has `number_ahead`.
         ahead = getattr(chain.executor, "number_ahead", 0)
         if ahead:
@@ -197,21 +205,21 @@ def _forked_hash(first: Mapping[str, Any]) -> Any:
     return first.get("forked", {}).get("hash")
 
 
-def _redo(chain: MiningChain, step: Mapping[str, Any]) -> None:
+def _replay_step(chain: MiningChain, step: Mapping[str, Any]) -> None:
     if "block" in step:
-        chain.redo(("block", Block.decode(bytes.fromhex(step["block"]))))
+        chain.apply_step(("block", Block.decode(bytes.fromhex(step["block"]))))
     elif "skip" in step:
-        chain.redo(("skip", (_count(step["skip"]), _count(step["spacing_s"]))))
+        chain.apply_step(("skip", (_count(step["skip"]), _count(step["spacing_s"]))))
     elif "edit" in step:
-        edit = {_address(k): _change(v) for k, v in step["edit"].items()}
-        chain.redo(("edit", edit))
+        edit = {_address(k): _parse_override(v) for k, v in step["edit"].items()}
+        chain.apply_step(("edit", edit))
     elif "chain_id" in step:
-        chain.redo(("chain_id", _count(step["chain_id"])))
+        chain.apply_step(("chain_id", _count(step["chain_id"])))
     else:
-        chain.redo(("rewind", (_count(step["height"]), _count(step["rewind"]))))
+        chain.apply_step(("rewind", (_count(step["height"]), _count(step["rewind"]))))
 
 
-def _encode(step: Step) -> dict[str, Any]:
+def _encode(step: ChainStep) -> dict[str, Any]:
     kind, content = step
     if kind == "block":
         return {"block": content.encode().hex()}
@@ -238,7 +246,7 @@ def _change_json(change: AccountOverride) -> dict[str, Any]:
     return answer
 
 
-def _change(data: Mapping[str, Any]) -> AccountOverride:
+def _parse_override(data: Mapping[str, Any]) -> AccountOverride:
     code = data.get("code")
     return AccountOverride(
         balance=int(data["balance"], 16) if "balance" in data else None,
@@ -258,8 +266,8 @@ def _count(number: object) -> int:
     return number
 
 
-def _damaged(path: Path, why: str) -> JournalError:
+def _damaged_error(path: Path, reason: str) -> JournalError:
     return JournalError(
-        f"{path} is damaged ({why}): use another directory, or delete the file to "
+        f"{path} is damaged ({reason}): use another directory, or delete the file to "
         "start a new chain"
     )

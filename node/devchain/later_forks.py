@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from chandlery.node.chain.hardforks import Hardfork
-from chandlery.node.rpc.methods.chain import P256, PRECOMPILES
+from chandlery.node.rpc.methods.chain import P256_PRECOMPILE, PRECOMPILES
 
 INVALID_OPCODE = "invalid opcode"
 OPCODES = {
@@ -22,7 +22,7 @@ OPCODES = {
     "MCOPY": (0x5E, Hardfork.CANCUN),
     "CLZ": (0x1E, Hardfork.OSAKA),
 }
-SPELLINGS = {
+OPCODE_LABELS = {
     spelling: name
     for name, (code, _) in OPCODES.items()
     for spelling in (name, f"opcode {code:#x} not defined")
@@ -37,7 +37,7 @@ LATER_PRECOMPILES = {
         ("BLS12", Hardfork.PRAGUE),
         ("P256", Hardfork.OSAKA),
     )
-    for name, at in (PRECOMPILES | P256).items()
+    for name, at in (PRECOMPILES | P256_PRECOMPILE).items()
     if name.startswith(prefix)
 }
 
@@ -59,14 +59,14 @@ def hints(
     """
     used = {}
     for step in steps:
-        if name := SPELLINGS.get(step["op"]):
+        if name := OPCODE_LABELS.get(step["op"]):
             used[f"the opcode {name}"] = OPCODES[name][1]
     for frame in _frames(call):
         is_unanswered = (
             frame.get("input", "0x") != "0x" and frame.get("output", "0x") == "0x"
         )
-        if is_unanswered and (known := LATER_PRECOMPILES.get(frame.get("to", ""))):
-            used[f"the precompile {known[0]}"] = known[1]
+        if is_unanswered and (precompile := LATER_PRECOMPILES.get(frame.get("to", ""))):
+            used[f"the precompile {precompile[0]}"] = precompile[1]
     return tuple(
         f"this chain runs {fork.label} and lacks {what}, which --hardfork "
         f'{since.label} (in Python, hardfork="{since.label}") enables'

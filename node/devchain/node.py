@@ -11,25 +11,30 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from chandlery.common.showing import shown_url
+from chandlery.common.showing import redact_url
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis, make_genesis
-from chandlery.node.chain.hardforks import HARDFORKS, MAX_CODE_BYTES, ForkAt, Hardfork
+from chandlery.node.chain.hardforks import (
+    HARDFORKS,
+    MAX_CODE_BYTES,
+    ForkActivation,
+    Hardfork,
+)
 from chandlery.node.config import RpcConfig
 from chandlery.node.devchain.accounts import (
-    ACCOUNTS,
     BALANCE_WEI,
-    MNEMONIC,
-    balances_of,
+    DEFAULT_ACCOUNT_COUNT,
+    DEFAULT_MNEMONIC,
     derive_accounts,
+    initial_balances,
     parse_path,
 )
-from chandlery.node.devchain.blocks import ForkBase, numbered
-from chandlery.node.devchain.chain import VALIDATOR, MiningChain, Sealer
+from chandlery.node.devchain.blocks import ForkBase, with_genesis_number
+from chandlery.node.devchain.chain import VALIDATOR_KEY, IntervalMiner, MiningChain
 from chandlery.node.devchain.cheats import (
     CheatMethods,
     MiningMethods,
     ResetMethod,
-    under_all_names,
+    with_all_prefixes,
 )
 from chandlery.node.devchain.clock import (
     AUTO,
@@ -45,8 +50,8 @@ from chandlery.node.devchain.compat import (
     HARDHAT,
     DevMethods,
     HardforkMethods,
-    add_hardhat,
-    add_tags,
+    add_block_tags,
+    add_hardhat_compat,
 )
 from chandlery.node.devchain.dump import MAX_PACKED_BYTES
 from chandlery.node.devchain.fees import PricedCalls
@@ -54,7 +59,7 @@ from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.devchain.history import Snapshots
 from chandlery.node.devchain.journal import Journal
 from chandlery.node.devchain.output import (
-    EXPLAINED,
+    EXPLAINED_METHODS,
     ChainLog,
     ExplainedCalls,
     print_traces,
@@ -63,10 +68,10 @@ from chandlery.node.devchain.sources.project import Sources
 from chandlery.node.devchain.transact import AnySenderMethods
 from chandlery.node.devchain.wallet import WalletMethods
 from chandlery.node.execution.executor import (
-    BEACON_ROOTS,
-    CONSOLIDATIONS,
-    HISTORY,
-    WITHDRAWALS,
+    BEACON_ROOTS_CONTRACT,
+    CONSOLIDATIONS_CONTRACT,
+    HISTORY_CONTRACT,
+    WITHDRAWALS_CONTRACT,
 )
 from chandlery.node.execution.select import open_dev_executor
 from chandlery.node.primitives.secp256k1 import PrivateKey
@@ -74,13 +79,17 @@ from chandlery.node.rpc.methods.tracing import TracingMethods
 from chandlery.node.rpc.service import RpcService
 
 CHAIN_ID = 31_337
-CONFIG, GAS_PRICE = "eth_config", "eth_gasPrice"
-RISING, SHARED = "rising", "shared"
-"""The two modes for block timestamps. RISING: each is greater than the parent block's.
-SHARED: a block may have the same timestamp as its parent.
+CONFIG_METHOD, GAS_PRICE_METHOD = "eth_config", "eth_gasPrice"
+RISING_TIMESTAMPS, SHARED_TIMESTAMPS = "rising", "shared"
+"""The two modes for block timestamps. RISING_TIMESTAMPS: each is greater than the
+parent block's. SHARED_TIMESTAMPS: a block may have the same timestamp as its parent.
 """
 GAS_LIMIT = 30_000_000
-SINCE_PRAGUE = (HISTORY, WITHDRAWALS, CONSOLIDATIONS)
+PRAGUE_SYSTEM_CONTRACTS = (
+    HISTORY_CONTRACT,
+    WITHDRAWALS_CONTRACT,
+    CONSOLIDATIONS_CONTRACT,
+)
 MAX_BATCH = 1_000
 """Maximum number of requests in one JSON-RPC batch."""
 MAX_LOGS = 10_000_000
@@ -92,7 +101,7 @@ MAX_BODY_BYTES = 2 * MAX_PACKED_BYTES + 1_000
 """Maximum size of a request body, large enough to pass any dump to `loadState`."""
 
 
-def dev_rpc(**settings: Any) -> RpcConfig:
+def dev_rpc_config(**settings: Any) -> RpcConfig:
     """Return a dev chain's JSON-RPC settings, with limits for one trusted client."""
     limits = {
         "max_batch": MAX_BATCH,
@@ -119,7 +128,7 @@ class DevSettings:
     """Whether each transaction is mined immediately. If it is False and there is no
     block time, blocks are mined only on request.
     """
-    timestamps: str = RISING
+    timestamps: str = RISING_TIMESTAMPS
     """Either "rising" or "shared". With "shared", a block may have the same timestamp
     as its parent, as on a validator network.
     """
@@ -136,9 +145,9 @@ class DevSettings:
     """The dev chain to imitate, such as "anvil" or "hardhat". The name is prepended to
     the client version, which some tools check.
     """
-    mnemonic: str = field(default=MNEMONIC, repr=False)
+    mnemonic: str = field(default=DEFAULT_MNEMONIC, repr=False)
     """The BIP-39 mnemonic from which the funded accounts are derived."""
-    accounts: int = ACCOUNTS
+    accounts: int = DEFAULT_ACCOUNT_COUNT
     """Number of funded accounts."""
     balance: int = BALANCE_WEI
     """The initial balance of each account, in wei."""
@@ -170,7 +179,7 @@ class DevSettings:
     """
     sources: Sources = field(default_factory=Sources)
     """The contracts whose failures are logged with their source line."""
-    rpc: RpcConfig = field(default_factory=lambda: dev_rpc())
+    rpc: RpcConfig = field(default_factory=lambda: dev_rpc_config())
     """The settings of the JSON-RPC server, as an RpcConfig."""
     enable_tx_gas_limit: bool = False
     """Whether to cap the gas per transaction (EIP-7825). Explicitly setting `hardfork`
@@ -209,7 +218,7 @@ class DevNode:
         self._host = settings.rpc.host
         self._has_token = bool(settings.rpc.token)
         self.snapshots = Snapshots(chain)
-        self.sealer = Sealer(chain)
+        self.interval_miner = IntervalMiner(chain)
         self._cheats = cheats = CheatMethods(self.snapshots)
         self.report = ChainLog(self.chain, cheats, settings.sources)
         self.rpc = RpcService(self.chain, settings.rpc)
@@ -220,32 +229,34 @@ class DevNode:
         self.any_sender = AnySenderMethods(chain, keys, wallet, limits[0])
         for table in (
             {"eth_call": self.calls.call, "eth_estimateGas": self.calls.estimate_gas},
-            wallet.table(),
-            MiningMethods(self.snapshots, self.sealer, wallet).table(),
-            cheats.table(),
-            self.any_sender.table(),
+            wallet.method_table(),
+            MiningMethods(self.snapshots, self.interval_miner, wallet).method_table(),
+            cheats.method_table(),
+            self.any_sender.method_table(),
         ):
             self.dispatcher.extend(table)
         fork = chain.genesis.consensus.rules.fork
         if fork < Hardfork.SHANGHAI:
             traces = TracingMethods(self.chain, *limits, fork)
-            self.dispatcher.extend(traces.table())
-        handlers = self.dispatcher.handlers((*EXPLAINED, CONFIG))
-        self.dispatcher.extend(HardforkMethods(fork, handlers[CONFIG]).table())
+            self.dispatcher.extend(traces.method_table())
+        handlers = self.dispatcher.handlers((*EXPLAINED_METHODS, CONFIG_METHOD))
+        self.dispatcher.extend(
+            HardforkMethods(fork, handlers[CONFIG_METHOD]).method_table()
+        )
         first = "0x" + keys[0].address.hex()
         calls = ExplainedCalls(self.report, handlers, first, self.calls)
-        self.dispatcher.extend(calls.table())
-        self.dispatcher.extend(DevMethods(self.chain, self.dispatcher).table())
+        self.dispatcher.extend(calls.method_table())
+        self.dispatcher.extend(DevMethods(self.chain, self.dispatcher).method_table())
         self._add_forking(settings)
-        self._begin(settings)
+        self._apply_initial_settings(settings)
         if settings.block_time_s:
             chain.automine = settings.mixed_mining
-            self.sealer.set_interval(settings.block_time_s)
+            self.interval_miner.set_interval(settings.block_time_s)
 
-    def _begin(self, settings: DevSettings) -> None:
+    def _apply_initial_settings(self, settings: DevSettings) -> None:
         """Apply the initial chain settings and install the optional method wrappers."""
         chain, dispatcher = self.chain, self.dispatcher
-        chain.impersonates_at_first = settings.auto_impersonate
+        chain.auto_impersonate_default = settings.auto_impersonate
         chain.impersonates_all = settings.auto_impersonate
         if settings.base_fee is not None:
             chain.environment = replace(
@@ -253,16 +264,16 @@ class DevNode:
             )
             chain.first_environment = chain.environment
         if settings.gas_price:
-            [price] = dispatcher.handlers([GAS_PRICE]).values()
+            [price] = dispatcher.handlers([GAS_PRICE_METHOD]).values()
 
-            async def suggest(raw: Any) -> str:
+            async def suggest_gas_price(raw: Any) -> str:
                 return hex(max(settings.gas_price, int(await price(raw), 16)))
 
-            dispatcher.extend({GAS_PRICE: suggest})
+            dispatcher.extend({GAS_PRICE_METHOD: suggest_gas_price})
         if settings.slots_in_an_epoch or chain.genesis.header.number:
-            add_tags(chain, dispatcher, settings.slots_in_an_epoch)
+            add_block_tags(chain, dispatcher, settings.slots_in_an_epoch)
         if settings.compat == HARDHAT:
-            add_hardhat(dispatcher)
+            add_hardhat_compat(dispatcher)
         if settings.print_traces:
             print_traces(self.chain, self.report.explainer, settings.sources)
 
@@ -276,19 +287,19 @@ class DevNode:
         self._has_history = False
 
         def open_fork(fork: ForkSettings) -> Awaitable[ForkBase]:
-            return fork_for(settings, self.keys, fork)
+            return open_fork_base(settings, self.keys, fork)
 
         resetting = ResetMethod(self.snapshots, settings.fork, open_fork)
-        resetting.is_kept = settings.directory is not None
+        resetting.is_persistent = settings.directory is not None
         if settings.compat == HARDHAT:
-            resetting.plain = partial(plain_base, settings, self.keys)
-        self.dispatcher.extend(under_all_names({"reset": resetting}))
+            resetting.make_unforked_base = partial(unforked_base, settings, self.keys)
+        self.dispatcher.extend(with_all_prefixes({"reset": resetting}))
         resetting.on_forked.subscribe(self._on_forked)
         if settings.fork is not None:
             self._on_forked(settings.fork)
 
     def _on_forked(self, fork: ForkSettings) -> None:
-        self._cheats.fork_url = shown_url(fork.url)
+        self._cheats.fork_url = redact_url(fork.url)
         if not self._has_history:
             from chandlery.node.devchain.fork_history import ForkHistory
 
@@ -301,14 +312,16 @@ class DevNode:
 
         Raises JournalError or ExecutorUnavailable.
         """
-        if settings.timestamps not in (RISING, SHARED):
-            raise ValueError(f"timestamps must be {RISING!r} or {SHARED!r}")
+        if settings.timestamps not in (RISING_TIMESTAMPS, SHARED_TIMESTAMPS):
+            raise ValueError(
+                f"timestamps must be {RISING_TIMESTAMPS!r} or {SHARED_TIMESTAMPS!r}"
+            )
         if settings.hardfork not in (None, *HARDFORKS):
             raise ValueError(f"hardfork must be one of {', '.join(HARDFORKS)}")
         path = parse_path(settings.derivation_path)
         keys = derive_accounts(settings.mnemonic, settings.accounts, path)
         settings = _with_clock(settings)
-        is_shared = settings.timestamps == SHARED
+        is_shared = settings.timestamps == SHARED_TIMESTAMPS
         clock = DevClock(clock_from(settings.timestamp), is_shared, settings.clock)
         journal = Journal.open(settings.directory) if settings.directory else None
         forks = journal.fork_settings(settings.fork) if journal else settings.fork
@@ -319,9 +332,9 @@ class DevNode:
             settings = replace(settings, hardfork=None, enable_tx_gas_limit=cap)
         if forks is not None:
             ahead = journal.number_ahead if journal else None
-            base = await fork_for(settings, keys, forks, genesis, ahead)
+            base = await open_fork_base(settings, keys, forks, genesis, ahead)
         else:
-            base = plain_base(settings, keys, genesis)
+            base = unforked_base(settings, keys, genesis)
         chain = MiningChain(base, clock, settings.automine, settings.compat)
         if journal is not None:
             await asyncio.to_thread(journal.restore, chain, settings.has_gas_cap)
@@ -346,7 +359,7 @@ class DevNode:
 
     async def close(self) -> None:
         """Stop mining, stop the server and close the chain."""
-        self.sealer.stop()
+        self.interval_miner.stop()
         self.report.stop()
         await self.rpc.stop()
         self.chain.close()
@@ -363,7 +376,7 @@ def _with_clock(settings: DevSettings) -> DevSettings:
     return settings
 
 
-def plain_base(
+def unforked_base(
     settings: DevSettings, keys: list[PrivateKey], genesis: Genesis | None = None
 ) -> ForkBase:
     """Create the starting block and executor of a chain that is not a fork.
@@ -372,10 +385,10 @@ def plain_base(
     """
     genesis = genesis or dev_genesis(settings, keys)
     executor = open_dev_executor(settings.executor, genesis, settings.has_gas_cap)
-    return ForkBase.of(genesis, executor)
+    return ForkBase.create(genesis, executor)
 
 
-def fork_for(
+def open_fork_base(
     settings: DevSettings,
     keys: list[PrivateKey],
     fork: ForkSettings,
@@ -388,18 +401,25 @@ def fork_for(
     """
     from chandlery.node.devchain.fork import open_fork
 
-    def make(chain_id: int, gas_limit: int, theirs: Callable[[], Hardfork]) -> Genesis:
+    def make_fork_genesis(
+        chain_id: int, gas_limit: int, remote_hardfork: Callable[[], Hardfork]
+    ) -> Genesis:
         if genesis is not None:
             return genesis
         if settings.gas_limit != GAS_LIMIT:
             gas_limit = settings.gas_limit
-        chosen = replace(settings, chain_id=chain_id, gas_limit=gas_limit)
-        hardfork = settings.hardfork or theirs().label
-        return dev_genesis(replace(chosen, hardfork=hardfork), keys)
+        resolved = replace(settings, chain_id=chain_id, gas_limit=gas_limit)
+        hardfork = settings.hardfork or remote_hardfork().label
+        return dev_genesis(replace(resolved, hardfork=hardfork), keys)
 
-    rich = balances_of(keys, settings.balance)
+    rich = initial_balances(keys, settings.balance)
     return open_fork(
-        fork, settings.executor, make, rich, number_ahead, settings.has_gas_cap
+        fork,
+        settings.executor,
+        make_fork_genesis,
+        rich,
+        number_ahead,
+        settings.has_gas_cap,
     )
 
 
@@ -411,21 +431,25 @@ def dev_genesis(settings: DevSettings, keys: list[PrivateKey]) -> Genesis:
     consensus = ConsensusConfig(
         gas_limit=settings.gas_limit,
         allow_unprotected_txs=True,
-        fork_schedule=(ForkAt(0, settings.hardfork or Hardfork.OSAKA.label),),
+        fork_schedule=(ForkActivation(0, settings.hardfork or Hardfork.OSAKA.label),),
         max_code_bytes=0 if size == MAX_CODE_BYTES else size,
     )
     genesis = make_genesis(
         chain_id=settings.chain_id,
-        validators=[VALIDATOR.address],
-        balances=balances_of(keys, settings.balance),
+        validators=[VALIDATOR_KEY.address],
+        balances=initial_balances(keys, settings.balance),
         consensus=consensus,
         timestamp=wall_s() if settings.timestamp is None else settings.timestamp,
     )
-    later = {
-        *(() if consensus.rules.fork >= Hardfork.CANCUN else (BEACON_ROOTS,)),
-        *(() if consensus.rules.fork >= Hardfork.PRAGUE else SINCE_PRAGUE),
+    inactive_contracts = {
+        *(() if consensus.rules.fork >= Hardfork.CANCUN else (BEACON_ROOTS_CONTRACT,)),
+        *(() if consensus.rules.fork >= Hardfork.PRAGUE else PRAGUE_SYSTEM_CONTRACTS),
     }
-    if later:
-        alloc = {at: found for at, found in genesis.alloc.items() if at not in later}
+    if inactive_contracts:
+        alloc = {
+            at: found
+            for at, found in genesis.alloc.items()
+            if at not in inactive_contracts
+        }
         genesis = replace(genesis, alloc=alloc)
-    return numbered(genesis, settings.number) if settings.number else genesis
+    return with_genesis_number(genesis, settings.number) if settings.number else genesis

@@ -15,25 +15,35 @@ from collections.abc import (
 from functools import partial, wraps
 from typing import Any, NamedTuple
 
-from chandlery.node.chain.block import Block, decode_receipt, gas_used_each
+from chandlery.node.chain.block import Block, decode_receipt, gas_used_per_transaction
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.transaction import decode_transaction
-from chandlery.node.devchain.blocks import Step
+from chandlery.node.devchain.blocks import ChainStep
 from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.devchain.cheats import CheatMethods
 from chandlery.node.devchain.fees import PricedCalls
-from chandlery.node.devchain.frames import FailedCall, Steps, called_address, origin
+from chandlery.node.devchain.frames import (
+    FailedCall,
+    Steps,
+    called_address,
+    revert_origin,
+)
 from chandlery.node.devchain.later_forks import (
     INVALID_OPCODE,
     has_invalid_opcode,
     hints,
 )
-from chandlery.node.devchain.sources.interfaces import Interface, address_of
-from chandlery.node.devchain.sources.project import Sources, last_counters
-from chandlery.node.devchain.traces import NAME, Contracts, printed, tree_lines
-from chandlery.node.devchain.transact import TRANSACT
+from chandlery.node.devchain.sources.interfaces import AbiDecoder, parse_address
+from chandlery.node.devchain.sources.project import Sources, last_program_counters
+from chandlery.node.devchain.traces import (
+    CONSOLE_MARKER,
+    TraceContracts,
+    console_lines,
+    tree_lines,
+)
+from chandlery.node.devchain.transact import TRANSACT_METHOD
 from chandlery.node.driver.heads import BlockAndReceipts, Topic
-from chandlery.node.execution.calls import ERROR, PANIC, revert_reason
+from chandlery.node.execution.calls import ERROR_SELECTOR, PANIC_SELECTOR, revert_reason
 from chandlery.node.execution.executor import StateView, TracerConfig, UnknownState
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.dispatch import Handler, Methods
@@ -42,17 +52,17 @@ from chandlery.node.rpc.formats import contract_address
 from chandlery.node.rpc.params import Params
 
 CALL_TRACER = TracerConfig("callTracer", {"onlyTopCall": False})
-PLAIN_STEPS = TracerConfig("", {"disableStack": True, "disableStorage": True})
+OPCODE_TRACER = TracerConfig("", {"disableStack": True, "disableStorage": True})
 
 
-MAX_STEPPED_GAS = 3_000_000
+MAX_OPCODE_TRACE_GAS = 3_000_000
 """A call that runs out of gas after more than this is not traced opcode by opcode."""
 
 Trace = Callable[[TracerConfig], Awaitable[Any]]
 """A function that runs a call with the given tracer and returns the trace."""
 
 
-class Explained(NamedTuple):
+class Explanation(NamedTuple):
     """A transaction's console output, and its failure reason ("" if it succeeded)."""
 
     printed: list[str]
@@ -67,7 +77,7 @@ class Explained(NamedTuple):
     """The trace of the failure, from which the call tree is formatted."""
 
 
-class Traced(NamedTuple):
+class CapturedTrace(NamedTuple):
     """The trace of a mined transaction or of a call."""
 
     digest: Hash32
@@ -82,21 +92,23 @@ class Traced(NamedTuple):
 class Explainer:
     """Traces transactions and calls to explain their output and failures.
 
-    `prints` is True once any contract on the chain may use console.log.
+    `uses_console_log` is True once any contract on the chain may use console.log.
     """
 
     def __init__(self, chain: MiningChain, sources: Sources) -> None:
         self._chain = chain
         self._sources = sources
-        self._on_traced: Callable[[Traced], None] | None = None
+        self._on_traced: Callable[[CapturedTrace], None] | None = None
         self._needs_steps = False
         codes = (account.code for account in chain.genesis.alloc.values())
-        self.prints = any(NAME in code for code in codes)
+        self.uses_console_log = any(CONSOLE_MARKER in code for code in codes)
         for sealed in chain.sealed:
-            self._look(("block", sealed.block))
-        chain.on_step.subscribe(self._look)
+            self._detect_console_log(("block", sealed.block))
+        chain.on_step.subscribe(self._detect_console_log)
 
-    def follow(self, call: Callable[[Traced], None], with_steps: bool) -> None:
+    def subscribe_to_traces(
+        self, call: Callable[[CapturedTrace], None], with_steps: bool
+    ) -> None:
         """Trace every transaction and call from now on, and pass each trace to the
         callback `call`.
         """
@@ -105,7 +117,7 @@ class Explainer:
     @property
     def traces_all(self) -> bool:
         """Whether successful transactions and calls must be traced as well."""
-        return self.prints or self._on_traced is not None or self._is_outdated
+        return self.uses_console_log or self._on_traced is not None or self._is_outdated
 
     @property
     def _fork(self) -> Hardfork:
@@ -126,22 +138,26 @@ class Explainer:
         """Whether any contract's source lines are known."""
         return bool(self._sources)
 
-    def _look(self, step: Step) -> None:
-        """Set `self.prints` if new contract code may use console.log.
+    def _detect_console_log(self, step: ChainStep) -> None:
+        """Set `self.uses_console_log` if new contract code may use console.log.
 
         Such code contains the console.log address, so this method searches new blocks
         and state edits for that address. Until it is found, successful transactions
         need not be traced for console output.
         """
         kind, content = step
-        if self.prints:
+        if self.uses_console_log:
             return
         if kind == "block":
-            self.prints = any(NAME in raw for raw in content.transactions)
+            self.uses_console_log = any(
+                CONSOLE_MARKER in raw for raw in content.transactions
+            )
         elif kind == "edit":
-            self.prints = any(NAME in (c.code or b"") for c in content.values())
+            self.uses_console_log = any(
+                CONSOLE_MARKER in (c.code or b"") for c in content.values()
+            )
 
-    async def explain(self, block: Block) -> list[Explained]:
+    async def explain(self, block: Block) -> list[Explanation]:
         """Return the console output and failure reason of each transaction in a block.
 
         The list is empty if the block no longer exists or takes too long to trace.
@@ -149,60 +165,60 @@ class Explainer:
         chain, encoded = self._chain, block.encode()
         try:
             view = chain.view(block.header.parent_hash)
-            traces = await chain.blocking(
+            traces = await chain.run_blocking(
                 lambda: view.trace_block(encoded, CALL_TRACER)
             )
             steps: list[Any] = [None] * len(traces)
             if any(map(self._wants_steps, traces)):
-                steps = await chain.blocking(
-                    lambda: _steps_of(view, encoded, len(traces))
+                steps = await chain.run_blocking(
+                    lambda: _opcode_traces(view, encoded, len(traces))
                 )
         except (UnknownState, ValueError):
             return []
         return [
-            self._explained(block.digest, trace, ran, is_transaction=True)
+            self._build_explanation(block.digest, trace, ran, is_transaction=True)
             for trace, ran in zip(traces, steps, strict=True)
         ]
 
-    async def explain_call(self, trace: Trace) -> Explained:
+    async def explain_call(self, trace: Trace) -> Explanation:
         """Return a call's console output and failure reason. Raises RpcError.
 
         `trace` is a function that re-executes the call with the given tracer.
         """
         tree, steps = await trace(CALL_TRACER), None
-        if self._wants_steps(tree) and not has_burnt_much_gas(tree):
+        if self._wants_steps(tree) and not may_be_endless_loop(tree):
             with contextlib.suppress(RpcError):  # The opcode trace may be too long.
-                steps = await trace(PLAIN_STEPS)
-        return self._explained(self._chain.head.digest, tree, steps)
+                steps = await trace(OPCODE_TRACER)
+        return self._build_explanation(self._chain.head.digest, tree, steps)
 
-    def _explained(
+    def _build_explanation(
         self,
         digest: Hash32,
         trace: Mapping[str, Any],
         steps: Any,
         is_transaction: bool = False,
-    ) -> Explained:
+    ) -> Explanation:
         """Extract the console output and failure reason from a trace.
 
         Contract code is read from the state of the block with hash `digest`.
         """
-        ran = steps["structLogs"] if steps else None
+        struct_logs = steps["structLogs"] if steps else None
         if self._on_traced is not None:
-            self._on_traced(Traced(digest, trace, ran, is_transaction))
+            self._on_traced(CapturedTrace(digest, trace, struct_logs, is_transaction))
 
-        def code_of(at: Address) -> bytes:
+        def code_of(address: Address) -> bytes:
             try:
-                return self._chain.view(digest).code(at)
+                return self._chain.view(digest).code(address)
             except UnknownState:
                 return b""
 
-        return explain(self._sources, self._fork, trace, ran or (), code_of)
+        return explain(self._sources, self._fork, trace, struct_logs or (), code_of)
 
 
-def has_burnt_much_gas(trace: Mapping[str, Any]) -> bool:
+def may_be_endless_loop(trace: Mapping[str, Any]) -> bool:
     """Return whether a call ran out of so much gas that it may be an endless loop."""
     is_out_of_gas = str(trace.get("error")).startswith("out of gas")
-    return is_out_of_gas and int(trace["gasUsed"], 16) > MAX_STEPPED_GAS
+    return is_out_of_gas and int(trace["gasUsed"], 16) > MAX_OPCODE_TRACE_GAS
 
 
 def explain(
@@ -211,53 +227,57 @@ def explain(
     trace: Mapping[str, Any],
     steps: Steps,
     code_of: Callable[[Address], bytes],
-) -> Explained:
+) -> Explanation:
     """Extract the console output and the failure from a callTracer result.
 
     `steps` is the opcode trace, which may be empty.
     """
-    lines = list(printed(trace))
-    later = hints(fork, trace, steps) if fork < max(Hardfork) else ()
+    lines = list(console_lines(trace))
+    fork_hints = hints(fork, trace, steps) if fork < max(Hardfork) else ()
     if not trace.get("error"):
-        return Explained(lines, hints=later)
+        return Explanation(lines, hints=fork_hints)
     output = bytes.fromhex(str(trace.get("output", "0x"))[2:])
-    failed = FailedCall.of(trace, steps, code_of)
+    failed = FailedCall.from_trace(trace, steps, code_of)
     line = failing_line(sources, trace, steps, lambda at: failed.codes.get(at, b""))
-    known = sources.of(failed.codes.get(called_address(origin(trace)), b""))
-    errors = Interface(known.abi if known and output[:4] not in (ERROR, PANIC) else ())
+    source_map = sources.of(failed.codes.get(called_address(revert_origin(trace)), b""))
+    errors = AbiDecoder(
+        source_map.abi
+        if source_map and output[:4] not in (ERROR_SELECTOR, PANIC_SELECTOR)
+        else ()
+    )
     errors = errors if errors.error_entry(output) else sources.errors_for(output)
-    return Explained(lines, failure_of(trace, errors), line, later, failed)
+    return Explanation(lines, describe_failure(trace, errors), line, fork_hints, failed)
 
 
-def _steps_of(view: StateView, block: bytes, count: int) -> list[Any]:
+def _opcode_traces(view: StateView, block: bytes, count: int) -> list[Any]:
     """Return each transaction's opcode trace, or None for a trace that is too long."""
     try:
-        return view.trace_block(block, PLAIN_STEPS)
+        return view.trace_block(block, OPCODE_TRACER)
     except ValueError:
         if count == 1:
             return [None]
-    found: list[Any] = []
-    for at in range(count):
+    steps: list[Any] = []
+    for index in range(count):
         try:
-            found += view.trace_block(block, PLAIN_STEPS, at)
+            steps += view.trace_block(block, OPCODE_TRACER, index)
         except ValueError:
-            found.append(None)
-    return found
+            steps.append(None)
+    return steps
 
 
-def origin_of(trace: Mapping[str, Any]) -> tuple[Mapping[str, Any], int]:
+def failure_origin(trace: Mapping[str, Any]) -> tuple[Mapping[str, Any], int]:
     """Return the call in which a failure began, and its depth below the top call.
 
     If a call reverts with the same data as its last subcall, the failure is attributed
     to that subcall.
     """
-    where, depth = trace, 0
-    while where.get("calls"):
-        last = where["calls"][-1]
-        if not last.get("error") or last.get("output") != where.get("output"):
+    frame, depth = trace, 0
+    while frame.get("calls"):
+        last = frame["calls"][-1]
+        if not last.get("error") or last.get("output") != frame.get("output"):
             break
-        where, depth = last, depth + 1
-    return where, depth
+        frame, depth = last, depth + 1
+    return frame, depth
 
 
 def failing_line(
@@ -267,28 +287,28 @@ def failing_line(
     code_of: Callable[[Address], bytes],
 ) -> str | None:
     """Return the source line at which a traced call began to fail, if known."""
-    where, depth = origin_of(trace)
-    counters = last_counters(steps, depth)
+    frame, depth = failure_origin(trace)
+    counters = last_program_counters(steps, depth)
     if not counters:
         return None
-    output = bytes.fromhex(str(where.get("output", "0x"))[2:])
-    if where["type"].startswith("CREATE"):
-        made = sources.creating(bytes.fromhex(where["input"][2:]))
-        return made.describe(counters, output) if made else None
-    return sources.line_of(code_of(address_of(where["to"])), counters, output)
+    output = bytes.fromhex(str(frame.get("output", "0x"))[2:])
+    if frame["type"].startswith("CREATE"):
+        creation_map = sources.creation_source_map(bytes.fromhex(frame["input"][2:]))
+        return creation_map.describe(counters, output) if creation_map else None
+    return sources.line_of(code_of(parse_address(frame["to"])), counters, output)
 
 
-def failure_of(trace: Mapping[str, Any], errors: Interface | None = None) -> str:
+def describe_failure(trace: Mapping[str, Any], errors: AbiDecoder | None = None) -> str:
     """Return a failed call's decoded reason and the contract in which it arose."""
-    where, _ = origin_of(trace)
+    frame, _ = failure_origin(trace)
     output = bytes.fromhex(str(trace.get("output", "0x"))[2:])
-    known = errors.error(output) if errors else None
-    reason = revert_reason(output) or known or _selector(output)
+    decoded_error = errors.error(output) if errors else None
+    reason = revert_reason(output) or decoded_error or _format_unknown_error(output)
     text = f"{trace['error']}: {reason}" if reason else str(trace["error"])
-    return f"{text} (in {where.get('to', 'a creation')})"
+    return f"{text} (in {frame.get('to', 'a creation')})"
 
 
-def _selector(output: bytes) -> str:
+def _format_unknown_error(output: bytes) -> str:
     """Format an unknown custom error as its selector and raw arguments."""
     return f"custom error 0x{output[:4].hex()} {output[4:].hex()}" if output else ""
 
@@ -299,29 +319,29 @@ log = logging.getLogger("chandlery.dev")
 def print_traces(chain: MiningChain, explainer: Explainer, sources: Sources) -> None:
     """Log every transaction's call tree from now on, as `chandlery trace` shows it."""
 
-    def show(traced: Traced) -> None:
+    def log_call_tree(traced: CapturedTrace) -> None:
         if not traced.is_transaction:
             return
         try:
             view = chain.view(traced.digest)
         except UnknownState:
             return
-        codes = {at: view.code(at) for at in set(_called(traced.calls))}
-        contracts = Contracts(sources, codes, {})
+        codes = {at: view.code(at) for at in set(_called_addresses(traced.calls))}
+        contracts = TraceContracts(sources, codes, {})
         lines = tree_lines(traced.calls, contracts, lambda _, text: text)
         log.info("%s", "\n".join(f"  {line}" for line in lines))
 
-    explainer.follow(show, with_steps=False)
+    explainer.subscribe_to_traces(log_call_tree, with_steps=False)
 
 
-def _called(call: Mapping[str, Any]) -> Iterator[Address]:
+def _called_addresses(call: Mapping[str, Any]) -> Iterator[Address]:
     if call.get("to"):
-        yield address_of(call["to"])
+        yield parse_address(call["to"])
     for inner in call.get("calls", ()):
-        yield from _called(inner)
+        yield from _called_addresses(inner)
 
 
-WRITE_EVERY_S = 0.02
+FLUSH_INTERVAL_S = 0.02
 """Seconds between writes of the buffered log lines. Logging each transaction separately
 would add about a sixth to its CPU time.
 """
@@ -339,7 +359,7 @@ class ChainLog:
         self._chain = chain
         self._cheats = cheats
         self.explainer = Explainer(chain, sources)
-        self.on_explained = Topic[tuple[str, Explained]]()
+        self.on_explained = Topic[tuple[str, Explanation]]()
         self._tasks: set[asyncio.Task[None]] = set()
         self._lines: list[str] = []
         self.logs_hints = True
@@ -347,21 +367,21 @@ class ChainLog:
         that shows the hints itself sets this to False.
         """
         self._hinted: set[str] = set()
-        self._stop = chain.heads.subscribe(self._on_head)
+        self._unsubscribe = chain.heads.subscribe(self._on_head)
 
     def stop(self) -> None:
         """Write buffered lines and stop."""
-        self._stop()
+        self._unsubscribe()
         self._write()
         for task in self._tasks:
             task.cancel()
 
-    async def settled(self) -> None:
+    async def wait_until_idle(self) -> None:
         """Wait until the traces of all mined transactions have been processed."""
         while self._tasks:
             await asyncio.wait(self._tasks)
 
-    def tell(self, source: str, explained: Explained) -> None:
+    def log_explanation(self, source: str, explained: Explanation) -> None:
         """Log the console output and failure reason of a transaction or call.
 
         `source` is the transaction's hash or the JSON-RPC method's name.
@@ -373,11 +393,11 @@ class ChainLog:
                 log.warning("warning: %s", hint)
         if not self._is_logged:
             return
-        self._say(*(f"    {text}" for text in explained.printed))
+        self._buffer_lines(*(f"    {text}" for text in explained.printed))
         if explained.failure:
-            self._say(f"  {source}: {explained.failure}")
+            self._buffer_lines(f"  {source}: {explained.failure}")
         if explained.line:
-            self._say(f"    {explained.line}")
+            self._buffer_lines(f"    {explained.line}")
 
     @property
     def _is_logged(self) -> bool:
@@ -396,15 +416,18 @@ class ChainLog:
             f"gas, base fee {header.base_fee_per_gas} wei"
         ]
         sealed = self._chain.sealed[-1]
-        for at, gas in enumerate(gas_used_each(receipts)):
-            tx, sender = decode_transaction(block.transactions[at]), sealed.senders[at]
+        for index, gas in enumerate(gas_used_per_transaction(receipts)):
+            tx, sender = (
+                decode_transaction(block.transactions[index]),
+                sealed.senders[index],
+            )
             target = tx.to or contract_address(sender, tx.nonce)
             lines.append(
-                f"  0x{sealed.hashes[at].hex()} "
-                f"{'ok' if receipts[at].succeeded else 'FAILED'}: 0x{sender.hex()} "
+                f"  0x{sealed.hashes[index].hex()} "
+                f"{'ok' if receipts[index].succeeded else 'FAILED'}: 0x{sender.hex()} "
                 f"{'->' if tx.to else 'creates'} 0x{target.hex()}, {gas} gas"
             )
-        self._say(*lines)
+        self._buffer_lines(*lines)
         has_failed = any(not receipt.succeeded for receipt in receipts)
         if receipts and (has_failed or self.explainer.traces_all):
             self._spawn(self._explain(head, sealed.hashes))
@@ -415,13 +438,13 @@ class ChainLog:
         task.add_done_callback(self._tasks.discard)
 
     async def _explain(self, head: BlockAndReceipts, hashes: Sequence[Hash32]) -> None:
-        found: Iterable[Explained] = await self.explainer.explain(head.block)
-        for transaction, explained in zip(hashes, found, strict=False):
-            self.tell(f"0x{transaction.hex()}", explained)
+        explanations: Iterable[Explanation] = await self.explainer.explain(head.block)
+        for transaction, explained in zip(hashes, explanations, strict=False):
+            self.log_explanation(f"0x{transaction.hex()}", explained)
 
-    def _say(self, *lines: str) -> None:
+    def _buffer_lines(self, *lines: str) -> None:
         if lines and not self._lines:
-            asyncio.get_running_loop().call_later(WRITE_EVERY_S, self._write)
+            asyncio.get_running_loop().call_later(FLUSH_INTERVAL_S, self._write)
         self._lines += lines
 
     def _write(self) -> None:
@@ -430,7 +453,7 @@ class ChainLog:
             self._lines.clear()
 
 
-HALTS = (
+HALT_ERROR_PREFIXES = (
     *("out of gas", "invalid opcode", "invalid jump destination", "stack underflow"),
     *("stack limit reached", "write protection", "return data out of bounds"),
     *("max code size exceeded", "invalid code", "contract address collision"),
@@ -438,8 +461,12 @@ HALTS = (
 )
 """The prefixes of the error messages for EVM failures other than REVERT."""
 ESTIMATE_FAILED = "gas required exceeds allowance"
-CALL, SEND, TRACE = "eth_call", "eth_sendTransaction", "debug_traceCall"
-EXPLAINED = (CALL, "eth_estimateGas", SEND, TRANSACT)
+CALL_METHOD, SEND_METHOD, TRACE_METHOD = (
+    "eth_call",
+    "eth_sendTransaction",
+    "debug_traceCall",
+)
+EXPLAINED_METHODS = (CALL_METHOD, "eth_estimateGas", SEND_METHOD, TRANSACT_METHOD)
 
 
 class ExplainedCalls:
@@ -452,7 +479,7 @@ class ExplainedCalls:
         sender: str,
         calls: PricedCalls,
     ) -> None:
-        """Wrap the JSON-RPC handlers that are listed in EXPLAINED.
+        """Wrap the JSON-RPC handlers that are listed in EXPLAINED_METHODS.
 
         `methods` must contain those handlers. `sender` is the default sender of
         transactions, and `calls` traces the calls.
@@ -461,11 +488,11 @@ class ExplainedCalls:
         self._methods = methods
         self._sender, self._calls = sender, calls
 
-    def table(self) -> Methods:
+    def method_table(self) -> Methods:
         """Return the handlers by method name."""
-        return {name: self._explained(name) for name in EXPLAINED}
+        return {name: self._wrap_handler(name) for name in EXPLAINED_METHODS}
 
-    def _explained(self, name: str) -> Handler:
+    def _wrap_handler(self, name: str) -> Handler:
         handler, explainer = self._methods[name], self._report.explainer
 
         @wraps(handler)
@@ -473,32 +500,34 @@ class ExplainedCalls:
             try:
                 answer = await handler(raw)
             except RpcError as error:
-                has_words = explainer.traces_all or explainer.knows_sources
+                can_explain = explainer.traces_all or explainer.knows_sources
                 is_invalid = error.message.startswith(INVALID_OPCODE)
-                is_halt = error.message.startswith((*HALTS, ESTIMATE_FAILED))
-                if has_words and (error.code == EXECUTION_REVERTED or is_halt):
-                    later = await self._tell(name, raw)
+                is_halt = error.message.startswith(
+                    (*HALT_ERROR_PREFIXES, ESTIMATE_FAILED)
+                )
+                if can_explain and (error.code == EXECUTION_REVERTED or is_halt):
+                    later = await self._trace_and_log(name, raw)
                     # Add the hint only to "invalid opcode" errors. Revert messages must
                     # stay unchanged, because clients parse them.
                     if later and is_invalid:
                         raise server_error(f"{error.message}: {later[0]}") from None
                 raise
-            if name == CALL and explainer.traces_all:
-                await self._tell(name, raw)
+            if name == CALL_METHOD and explainer.traces_all:
+                await self._trace_and_log(name, raw)
             return answer
 
         return run
 
-    async def _tell(self, name: str, raw: Any) -> tuple[str, ...]:
+    async def _trace_and_log(self, name: str, raw: Any) -> tuple[str, ...]:
         """Trace and log a call. Return a hint for each opcode or precompile in the call
         that needs a later hard fork.
         """
-        if name == SEND:
+        if name == SEND_METHOD:
             raw = [{"from": self._sender, **Params(raw, 1).object(0)}]
         with contextlib.suppress(RpcError):  # Tracing may time out.
             explained = await self._report.explainer.explain_call(
-                partial(self._calls.trace, raw, name != CALL)
+                partial(self._calls.trace, raw, name != CALL_METHOD)
             )
-            self._report.tell(name, explained)
+            self._report.log_explanation(name, explained)
             return explained.hints
         return ()

@@ -10,18 +10,18 @@ from pathlib import Path
 
 import uvloop
 
-from chandlery.common.showing import shown_url
-from chandlery.node.config import PREFIX
+from chandlery.common.showing import redact_url
+from chandlery.node.config import ENV_PREFIX
 from chandlery.node.devchain.accounts import (
-    MNEMONIC,
+    DEFAULT_MNEMONIC,
 )
 from chandlery.node.devchain.dump import dump_file, load_file
 from chandlery.node.devchain.node import DevNode, DevSettings
-from chandlery.node.execution.select import slowness
+from chandlery.node.execution.select import slow_executor_hint
 from chandlery.node.primitives.keccak import to_checksum_address
 
-TOKEN_VARIABLE = f"{PREFIX}RPC_TOKEN"
-NOISY = ("eth", "aiohttp", "asyncio")
+TOKEN_VARIABLE = f"{ENV_PREFIX}RPC_TOKEN"
+NOISY_LOGGERS = ("eth", "aiohttp", "asyncio")
 GC_THRESHOLDS = (20_000, 20, 50)
 """Thresholds that make Python's garbage collector run less often. The chain's blocks
 stay in memory, and scanning them at the default rate would add about a tenth to each
@@ -42,7 +42,7 @@ def run_dev(
     """
     level = logging.WARNING if quiet else logging.INFO
     logging.basicConfig(level=level, format="%(message)s", stream=sys.stdout)
-    for name in NOISY:
+    for name in NOISY_LOGGERS:
         logging.getLogger(name).setLevel(logging.WARNING)
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
@@ -76,23 +76,23 @@ def banner(node: DevNode, settings: DevSettings, url: str) -> str:
     The keys of a user's own mnemonic and a token from the environment are not shown.
     """
     lines = ["Accounts (everyone knows their keys: never send real value to them)"]
-    is_own = settings.mnemonic != MNEMONIC
+    is_own = settings.mnemonic != DEFAULT_MNEMONIC
     if is_own:
         lines = ["Accounts of your mnemonic"]
-    for at, key in enumerate(node.keys):
+    for index, key in enumerate(node.keys):
         address = to_checksum_address(key.address)
-        lines.append(f"({at}) {address} ({settings.balance // 10**18} ETH)")
+        lines.append(f"({index}) {address} ({settings.balance // 10**18} ETH)")
     if is_own:
         lines.append("")
     else:
         lines.append("\nPrivate keys")
         lines += [f"({at}) 0x{key.secret.hex()}" for at, key in enumerate(node.keys)]
-        lines.append(f"\nMnemonic:  {MNEMONIC}")
+        lines.append(f"\nMnemonic:  {DEFAULT_MNEMONIC}")
     lines += [
         f"Chain id:  {node.chain.chain_id}",
         f"Executor:  {node.chain.executor.name}{_remark(settings)}",
         f"Hardfork:  {node.chain.genesis.consensus.rules.fork.label}",
-        f"Sealing:   {_sealing(settings)}",
+        f"Sealing:   {_describe_mining_mode(settings)}",
         f"Height:    {node.chain.head.number}",
         *_fork_lines(settings),
         *_token_lines(settings),
@@ -103,7 +103,7 @@ def banner(node: DevNode, settings: DevSettings, url: str) -> str:
 
 def _fork_lines(settings: DevSettings) -> list[str]:
     fork = settings.fork
-    return [f"Fork of:   {shown_url(fork.url)}"] if fork else []
+    return [f"Fork of:   {redact_url(fork.url)}"] if fork else []
 
 
 def _token_lines(settings: DevSettings) -> list[str]:
@@ -115,11 +115,11 @@ def _token_lines(settings: DevSettings) -> list[str]:
 
 
 def _remark(settings: DevSettings) -> str:
-    remark = slowness(settings.executor)
+    remark = slow_executor_hint(settings.executor)
     return f" ({remark})" if remark else ""
 
 
-def _sealing(settings: DevSettings) -> str:
+def _describe_mining_mode(settings: DevSettings) -> str:
     if settings.block_time_s:
         return f"every {settings.block_time_s:g} s"
     return ("on every transaction") if settings.automine else ("manual (evm_mine)")

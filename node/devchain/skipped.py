@@ -9,13 +9,13 @@ the next block on it.
 
 from dataclasses import replace
 
-from chandlery.node.chain.block import Header, HeaderRules, prev_randao_of
+from chandlery.node.chain.block import Header, HeaderRules, derive_prev_randao
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
 from chandlery.node.primitives.types import Hash32
 
 PREFIX_BYTES = 24
-VISIBLE_HASHES = 256
+BLOCKHASH_WINDOW = 256
 """The number of recent block hashes that the opcode BLOCKHASH can read."""
 
 
@@ -27,7 +27,9 @@ class SkippedBlocks:
     ) -> None:
         self.parent, self.last, self.spacing_s = parent, last, spacing_s
         self._prefix = keccak256(parent.digest + spacing_s.to_bytes(8))[:PREFIX_BYTES]
-        self._templates = _until_fees_settle(parent, last - parent.number, rules)
+        self._templates = _headers_until_fees_settle(
+            parent, last - parent.number, rules
+        )
 
     def header(self, number: int) -> Header:
         """Return the header of block `number`, which must be one of these blocks."""
@@ -38,13 +40,13 @@ class SkippedBlocks:
             parent_hash=parent_hash,
             number=number,
             timestamp=self.parent.timestamp + distance * self.spacing_s,
-            prev_randao=prev_randao_of(parent_hash, number),
+            prev_randao=derive_prev_randao(parent_hash, number),
         )
         if number != self.last:
             object.__setattr__(header, "digest", self._digest(number))
         return header
 
-    def number_of(self, digest: Hash32) -> int | None:
+    def block_number_by_hash(self, digest: Hash32) -> int | None:
         """Return the height of the skipped block with hash `digest`.
 
         Return None for any other hash, and for the hash of the last skipped block.
@@ -54,11 +56,11 @@ class SkippedBlocks:
         return number if is_inside and digest.startswith(self._prefix) else None
 
     def recent_digests(self) -> list[Hash32]:
-        """Return the hashes of the last VISIBLE_HASHES skipped blocks, oldest first.
+        """Return the hashes of the last BLOCKHASH_WINDOW skipped blocks, oldest first.
 
         The BLOCKHASH opcode cannot read older hashes.
         """
-        first = max(self.parent.number, self.last - VISIBLE_HASHES) + 1
+        first = max(self.parent.number, self.last - BLOCKHASH_WINDOW) + 1
         earlier = map(self._digest, range(first, self.last))
         return [*earlier, self.header(self.last).digest]
 
@@ -68,13 +70,15 @@ class SkippedBlocks:
         return Hash32(self._prefix + number.to_bytes(32 - PREFIX_BYTES))
 
 
-def _until_fees_settle(parent: Header, most: int, rules: HeaderRules) -> list[Header]:
+def _headers_until_fees_settle(
+    parent: Header, max_blocks: int, rules: HeaderRules
+) -> list[Header]:
     """Return headers of consecutive empty blocks, until their base fees stop falling.
 
     All further empty blocks have the same fees as the last returned header.
     """
-    found: list[Header] = []
-    while len(found) < most:
+    headers: list[Header] = []
+    while len(headers) < max_blocks:
         header = replace(
             parent,
             transactions_root=EMPTY_TRIE_ROOT,
@@ -85,7 +89,7 @@ def _until_fees_settle(parent: Header, most: int, rules: HeaderRules) -> list[He
             base_fee_per_gas=rules.base_fee_after(parent),
             excess_blob_gas=rules.excess_blob_gas_after(parent),
         )
-        if found and header == parent:
+        if headers and header == parent:
             break
-        found.append(parent := header)
-    return found
+        headers.append(parent := header)
+    return headers

@@ -22,10 +22,14 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from chandlery.node.chain.block import decode_receipt, gas_used_each
+from chandlery.node.chain.block import decode_receipt, gas_used_per_transaction
 from chandlery.node.chain.transaction import Transaction
-from chandlery.node.devchain.chain import Answer, MiningChain
-from chandlery.node.devchain.fees import PricedView, at_gas_price, gas_price_of
+from chandlery.node.devchain.chain import MiningChain, SubmitResult
+from chandlery.node.devchain.fees import (
+    PricedView,
+    simulation_gas_price,
+    with_gas_price,
+)
 from chandlery.node.devchain.wallet import WalletMethods
 from chandlery.node.execution.executor import (
     TOUCH_TRACER,
@@ -42,15 +46,15 @@ from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address
 from chandlery.node.rpc.call_arguments import parse_call, raise_on_failure
 from chandlery.node.rpc.dispatch import Methods
-from chandlery.node.rpc.errors import refused, server_error
+from chandlery.node.rpc.errors import rejection_error, server_error
 from chandlery.node.rpc.formats import hex_data
 from chandlery.node.rpc.params import LATEST, MAX_UINT256, Params
-from chandlery.node.rpc.signing import fill
+from chandlery.node.rpc.signing import fill_transaction
 
-TRANSACT = "chandlery_transact"
-SENDER, CHAIN, NOBODY = "sender", "chain", "nobody"
+TRANSACT_METHOD = "chandlery_transact"
+PAYER_SENDER, PAYER_CHAIN, PAYER_NOBODY = "sender", "chain", "nobody"
 """The possible payers of a transaction's fee."""
-SPARE_GAS = 50_000
+GAS_ESTIMATE_MARGIN = 50_000
 """Gas added to a transaction's estimate when automine is off. Other transactions in the
 same block may change the state and make this one more expensive.
 """
@@ -67,13 +71,13 @@ class AnySenderMethods:
         gas_cap: int,
     ) -> None:
         self._chain, self._wallet, self._gas_cap = chain, wallet, gas_cap
-        self._with_keys = {key.address for key in keys}
+        self._keyed_addresses = {key.address for key in keys}
         self.sponsored: set[str] = set()
         """The hashes of the transactions whose fee the chain has paid."""
 
-    def table(self) -> Methods:
+    def method_table(self) -> Methods:
         """Return the handlers by method name."""
-        return {TRANSACT: self.transact}
+        return {TRANSACT_METHOD: self.transact}
 
     async def transact(self, raw: Any) -> str:
         """Send a transaction and return its hash. Params: [transaction].
@@ -82,34 +86,41 @@ class AnySenderMethods:
         its error is returned and nothing is sent.
         """
         chain, request = self._chain, dict(Params(raw, 1).object(0))
-        call, has_gas = parse_call(request, self._gas_cap), "gas" in _given(request)
-        if call.sender not in self._with_keys:
+        call, has_gas = (
+            parse_call(request, self._gas_cap),
+            "gas" in _without_nulls(request),
+        )
+        if call.sender not in self._keyed_addresses:
             chain.impersonated |= {call.sender}
-        async with self._wallet.sender_locks.of(call.sender):
-            env, view = await chain.state_to_come(call.sender)
-            filled = {"gas": hex(call.gas), **_given(request)}
-            _, tx = await fill(chain, filled, self._gas_cap)
-            tx, payer = await chain.blocking(
-                partial(self._plan, call, tx, env, view, has_gas)
+        async with self._wallet.sender_locks.lock_for(call.sender):
+            env, view = await chain.next_state_for(call.sender)
+            filled = {"gas": hex(call.gas), **_without_nulls(request)}
+            _, tx = await fill_transaction(chain, filled, self._gas_cap)
+            tx, payer = await chain.run_blocking(
+                partial(self._plan_gas_and_payer, call, tx, env, view, has_gas)
             )
             if request.get("nonce") is None:  # It may have changed in the meantime.
                 nonce = await chain.read(lambda: chain.next_nonce(call.sender))
                 tx = replace(tx, nonce=nonce)
-            if payer == SENDER:
+            if payer == PAYER_SENDER:
                 answer = await self._submit(tx, call.sender)
-            elif payer == CHAIN:
-                answer = await self._sponsor(tx, call.sender, gas_price_of(tx, env))
+            elif payer == PAYER_CHAIN:
+                answer = await self._sponsor(
+                    tx, call.sender, simulation_gas_price(tx, env)
+                )
             else:
                 free = replace(tx, max_fee=0, priority_fee=0)
-                answer = await chain.submit_free(self._wallet.encode(free, call.sender))
+                answer = await chain.submit_without_fee(
+                    self._wallet.encode(free, call.sender)
+                )
         if isinstance(answer, TxError):
-            raise refused(answer)
-        (self.sponsored.add if payer == CHAIN else self.sponsored.discard)(
+            raise rejection_error(answer)
+        (self.sponsored.add if payer == PAYER_CHAIN else self.sponsored.discard)(
             hex_data(answer)
         )
         return hex_data(answer)
 
-    def _plan(
+    def _plan_gas_and_payer(
         self, call: Call, tx: Transaction, env: BlockEnv, view: StateView, has_gas: bool
     ) -> tuple[Transaction, str]:
         """Return the transaction with its gas limit, and who pays its fee.
@@ -117,49 +128,59 @@ class AnySenderMethods:
         This method does blocking work. Raises RpcError if a transaction without a gas
         limit of its own would fail.
         """
-        price, call = gas_price_of(tx, env), replace(call, gas_price=0)
+        price, call = simulation_gas_price(tx, env), replace(call, gas_price=0)
         expected = None
         if not has_gas:
             call, expected = self._with_gas(call, env, view, price)
             tx = replace(tx, gas_limit=call.gas)
         can_pay = view.balance(call.sender) >= tx.gas_limit * tx.max_fee + tx.value
-        if can_pay and call.sender in self._with_keys:
+        if can_pay and call.sender in self._keyed_addresses:
             paying = replace(call, gas_price=price)
-            if expected is None or _outcome(view, paying, env, {}) == expected:
-                return tx, SENDER
-        free = _outcome(view, call, env, {})
+            if expected is None or _run_call(view, paying, env, {}) == expected:
+                return tx, PAYER_SENDER
+        free = _run_call(view, call, env, {})
         if self._chain.automine and not len(self._chain.pool):
-            expected = expected or _priced_outcome(view, call, env, price)
-            return tx, NOBODY if free == expected else CHAIN
+            expected = expected or _run_sponsored_call(view, call, env, price)
+            return tx, PAYER_NOBODY if free == expected else PAYER_CHAIN
         if free.error and not has_gas:
             raise server_error(
                 "the transaction fails at a base fee of zero, and its sender pays no "
                 "fee: send it from a funded account, or turn automine on"
             )
-        return tx, NOBODY
+        return tx, PAYER_NOBODY
 
-    async def _submit(self, tx: Transaction, sender: Address) -> Answer:
-        [answer] = await self._chain.submit_any([self._wallet.encode(tx, sender)])
+    async def _submit(self, tx: Transaction, sender: Address) -> SubmitResult:
+        [answer] = await self._chain.submit_allowing_unsigned(
+            [self._wallet.encode(tx, sender)]
+        )
         return answer
 
-    async def _sponsor(self, tx: Transaction, sender: Address, price: int) -> Answer:
+    async def _sponsor(
+        self, tx: Transaction, sender: Address, price: int
+    ) -> SubmitResult:
         """Give the sender the cost of the gas limit, and take back what is left."""
         tx = replace(tx, max_fee=price, priority_fee=min(tx.priority_fee, price))
         await self._add_balance(sender, tx.gas_limit * price)
         used = 0
         try:
             answer = await self._submit(tx, sender)
-            place = None if isinstance(answer, TxError) else self._chain.locate(answer)
-            if place and (sealed := self._chain.made(place[0])):
+            location = (
+                None
+                if isinstance(answer, TxError)
+                else self._chain.locate_transaction(answer)
+            )
+            if location and (sealed := self._chain.block_and_receipts(location[0])):
                 receipts = [decode_receipt(raw) for raw in sealed.receipts]
-                used = list(gas_used_each(receipts))[place[1]]
+                used = list(gas_used_per_transaction(receipts))[location[1]]
             return answer
         finally:
             await self._add_balance(sender, (used - tx.gas_limit) * price)
 
     async def _add_balance(self, account: Address, wei: int) -> None:
-        held = await self._chain.read_state(LATEST, lambda view: view.balance(account))
-        balance = min(max(0, held + wei), MAX_UINT256)
+        current_balance = await self._chain.read_state(
+            LATEST, lambda view: view.balance(account)
+        )
+        balance = min(max(0, current_balance + wei), MAX_UINT256)
         await self._chain.edit({account: AccountOverride(balance=balance)})
 
     def _with_gas(
@@ -173,31 +194,37 @@ class AnySenderMethods:
         RpcError if the call fails.
         """
         call = replace(call, gas=min(call.gas, view.scratch(env).max_gas))
-        ample = _priced_outcome(view, call, env, price)
+        max_gas_outcome = _run_sponsored_call(view, call, env, price)
         # Rerun the call without a tracer to get the standard error message.
-        if ample.error:
+        if max_gas_outcome.error:
             raise_on_failure(PricedView(view, price).call(call, env, {}))
-        gas = max(ample.gas_spent, ample.gas_used) * 3 // 2 + SPARE_GAS
+        gas = (
+            max(max_gas_outcome.gas_spent, max_gas_outcome.gas_used) * 3 // 2
+            + GAS_ESTIMATE_MARGIN
+        )
         while gas < call.gas and not self._chain.automine:
-            if _priced_outcome(view, replace(call, gas=gas), env, price) == ample:
-                return replace(call, gas=gas), ample
+            if (
+                _run_sponsored_call(view, replace(call, gas=gas), env, price)
+                == max_gas_outcome
+            ):
+                return replace(call, gas=gas), max_gas_outcome
             gas *= 2
-        return call, ample
+        return call, max_gas_outcome
 
 
-def _given(request: Mapping[str, Any]) -> dict[str, Any]:
+def _without_nulls(request: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in request.items() if value is not None}
 
 
-def _priced_outcome(
+def _run_sponsored_call(
     view: StateView, call: Call, env: BlockEnv, price: int
 ) -> CallResult:
     """Return a call's outcome at a gas price that the sender does not have to pay."""
-    call, overrides = at_gas_price(view, call, {}, price)
-    return _outcome(view, call, env, overrides)
+    call, overrides = with_gas_price(view, call, {}, price)
+    return _run_call(view, call, env, overrides)
 
 
-def _outcome(
+def _run_call(
     view: StateView, call: Call, env: BlockEnv, overrides: Overrides
 ) -> CallResult:
     """Run a call and return its result. The result's `trace` field holds the storage

@@ -13,7 +13,7 @@ from pathlib import Path
 from chandlery.node.chain.genesis import NEW_NETWORK
 from chandlery.node.devchain.accounts import (
     BALANCE_WEI,
-    MNEMONIC,
+    DEFAULT_MNEMONIC,
     derive_accounts,
 )
 from chandlery.node.networks.calibration import calibrate
@@ -25,8 +25,10 @@ def run_network(plan: NetworkPlan, directory: Path | None) -> int:
     """Run the validators until Ctrl-C, in a temporary directory if none is given."""
     with contextlib.ExitStack() as stack:
         if directory is None:
-            made = stack.enter_context(tempfile.TemporaryDirectory(prefix="chandlery-"))
-            directory = Path(made) / "net"
+            temp_dir = stack.enter_context(
+                tempfile.TemporaryDirectory(prefix="chandlery-")
+            )
+            directory = Path(temp_dir) / "net"
         if not directory.exists() or not any(directory.iterdir()):
             create_network(directory, plan)
         run_foreground(directory, read_network(directory), keep_alive=False)
@@ -38,13 +40,13 @@ def network_plan(
     chain_id: int,
     rpc_port: int = 0,
     executor: str = "auto",
-    mnemonic: str = MNEMONIC,
+    mnemonic: str = DEFAULT_MNEMONIC,
 ) -> NetworkPlan:
     """Return the configuration of a validator network with a dev chain's accounts.
 
     The peer-to-peer ports are chosen automatically.
     """
-    consensus = calibrate(executor).fit(NEW_NETWORK, validators)
+    consensus = calibrate(executor).tune_consensus(NEW_NETWORK, validators)
     return NetworkPlan(
         validators=validators,
         chain_id=chain_id,
@@ -57,6 +59,6 @@ def network_plan(
     )
 
 
-def on_host(plan: NetworkPlan, host: str) -> NetworkPlan:
+def with_host(plan: NetworkPlan, host: str) -> NetworkPlan:
     """Return a copy of `plan` whose nodes listen on `host`."""
     return replace(plan, host=host)

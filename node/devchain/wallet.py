@@ -8,7 +8,11 @@ from typing import Any
 
 import orjson
 
-from chandlery.common.documents import MAX_DEPTH, is_deeper, parse_json
+from chandlery.common.documents import (
+    MAX_NESTING_DEPTH,
+    exceeds_nesting_depth,
+    parse_json,
+)
 from chandlery.node.chain.transaction import (
     BLOB,
     DYNAMIC_FEE,
@@ -19,22 +23,22 @@ from chandlery.node.chain.transaction import (
 from chandlery.node.devchain.blobs import Sidecar
 from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.devchain.fees import fill_with_fees
-from chandlery.node.execution.dev import MARK_S
+from chandlery.node.execution.dev import IMPERSONATION_S
 from chandlery.node.execution.executor import TxError
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.rpc.call_arguments import HASHES
+from chandlery.node.rpc.call_arguments import BLOB_HASHES_FIELD
 from chandlery.node.rpc.dispatch import Methods
-from chandlery.node.rpc.errors import RpcError, invalid_params, refused
-from chandlery.node.rpc.formats import WAITING, hex_data, transaction_json
+from chandlery.node.rpc.errors import RpcError, invalid_params, rejection_error
+from chandlery.node.rpc.formats import PENDING_POSITION, hex_data, transaction_json
 from chandlery.node.rpc.params import Params, parse_address
 from chandlery.node.rpc.signing import SenderLocks, encode_signed, signing_payload
 
 MAX_TEXT_CHARACTERS = 1_000_000
 MAX_VALUES = 100_000
 MAX_TYPES_BYTES = 65_536
-DOMAIN = "EIP712Domain"
+DOMAIN_TYPE = "EIP712Domain"
 DOMAIN_FIELDS = {
     "name": "string",
     "version": "string",
@@ -43,24 +47,24 @@ DOMAIN_FIELDS = {
     "salt": "bytes32",
 }
 """The standard EIP712Domain fields, used when a request does not define the type."""
-FALSE = ("", "0", "false", "False")
+FALSE_STRINGS = ("", "0", "false", "False")
 
-_ARRAY = re.compile(r"(.+)\[(\d*)\]", re.DOTALL)
-_SIZED = re.compile(r"(uint|int|bytes)([1-9]\d{0,2})?")
-_NUMBER = re.compile(r"-?[0-9]+|0[xX][0-9a-fA-F]+")
-_ADDRESS = re.compile(r"0[xX][0-9a-fA-F]{40}")
-_HEX = re.compile(r"0[xX]([0-9a-fA-F]*)")
+_ARRAY_TYPE_PATTERN = re.compile(r"(.+)\[(\d*)\]", re.DOTALL)
+_SIZED_TYPE_PATTERN = re.compile(r"(uint|int|bytes)([1-9]\d{0,2})?")
+_NUMBER_PATTERN = re.compile(r"-?[0-9]+|0[xX][0-9a-fA-F]+")
+_ADDRESS_PATTERN = re.compile(r"0[xX][0-9a-fA-F]{40}")
+_HEX_PATTERN = re.compile(r"0[xX]([0-9a-fA-F]*)")
 
 Fields = list[tuple[str, str]]
 """The fields of a struct type, as (name, type) pairs."""
 
 
-def digest_of(document: object) -> Hash32:
+def typed_data_digest(document: object) -> Hash32:
     """Return the EIP-712 digest of typed data, given as an object or as JSON text.
 
     Types and values are untrusted and may be recursive, so they are limited by
-    MAX_DEPTH, MAX_VALUES and MAX_TYPES_BYTES. Values are accepted in the forms that
-    wallets use: numbers also as strings, and bytes also as text or a number.
+    MAX_NESTING_DEPTH, MAX_VALUES and MAX_TYPES_BYTES. Values are accepted in the forms
+    that wallets use: numbers also as strings, and bytes also as text or a number.
     Floating-point numbers are rejected, because JSON may have rounded them and the
     signature would be for another amount. Raises ValueError.
     """
@@ -72,141 +76,157 @@ def digest_of(document: object) -> Hash32:
         raise ValueError(
             "it is not an object with types, primaryType, domain and message"
         )
-    if is_deeper(document, MAX_DEPTH):
+    if exceeds_nesting_depth(document, MAX_NESTING_DEPTH):
         raise ValueError(
-            f"it is nested too deeply: at most {MAX_DEPTH} levels are read"
+            f"it is nested too deeply: at most {MAX_NESTING_DEPTH} levels are read"
         )
     domain, primary = document.get("domain") or {}, document.get("primaryType")
-    encoder = _Encoder(_types_of(document, domain))
-    digest = b"\x19\x01" + encoder.hash_struct(DOMAIN, domain)
-    if primary != DOMAIN:
+    encoder = _TypedDataEncoder(_parse_types(document, domain))
+    digest = b"\x19\x01" + encoder.hash_struct(DOMAIN_TYPE, domain)
+    if primary != DOMAIN_TYPE:
         digest += encoder.hash_struct(primary, document.get("message"))
     return keccak256(digest)
 
 
-def _types_of(document: Mapping[str, Any], domain: object) -> dict[str, Fields]:
-    given = document.get("types")
+def _parse_types(document: Mapping[str, Any], domain: object) -> dict[str, Fields]:
+    declared_types = document.get("types")
     try:
-        if len(orjson.dumps(given)) > MAX_TYPES_BYTES:
+        if len(orjson.dumps(declared_types)) > MAX_TYPES_BYTES:
             raise ValueError(f"its types have over {MAX_TYPES_BYTES:,} bytes")
         types = {
             name: [(str(field["name"]), str(field["type"])) for field in fields]
-            for name, fields in given.items()  # type: ignore[union-attr]
+            for name, fields in declared_types.items()  # type: ignore[union-attr]
         }
     except (AttributeError, KeyError, TypeError):
         raise ValueError("its types are not lists of {name, type}") from None
-    if DOMAIN not in types and isinstance(domain, dict):
-        types[DOMAIN] = [pair for pair in DOMAIN_FIELDS.items() if pair[0] in domain]
+    if DOMAIN_TYPE not in types and isinstance(domain, dict):
+        types[DOMAIN_TYPE] = [
+            pair for pair in DOMAIN_FIELDS.items() if pair[0] in domain
+        ]
     return types
 
 
-class _Encoder:
+class _TypedDataEncoder:
     """Encodes and hashes values of the given EIP-712 types."""
 
     def __init__(self, types: dict[str, Fields]) -> None:
         self._types = types
         self._type_hashes: dict[str, bytes] = {}
-        self._left = MAX_VALUES
+        self._values_remaining = MAX_VALUES
 
     def hash_struct(self, name: Any, value: object) -> bytes:
         """Return EIP-712's hashStruct of `value`, ignoring fields not in its type."""
         if not isinstance(name, str) or name not in self._types:
             raise ValueError("its primaryType is not one of its types")
         if not isinstance(value, dict):
-            raise ValueError(f"a value of the type {_short(name)} is not an object")
-        words = [
-            self._word(kind, value.get(field), f"{_short(name)}.{_short(field)}")
+            raise ValueError(
+                f"a value of the type {_truncate_name(name)} is not an object"
+            )
+        encoded_fields = [
+            self._encode_value(
+                kind,
+                value.get(field),
+                f"{_truncate_name(name)}.{_truncate_name(field)}",
+            )
             for field, kind in self._types[name]
         ]
-        return keccak256(self._type_hash(name) + b"".join(words))
+        return keccak256(self._type_hash(name) + b"".join(encoded_fields))
 
-    def _word(self, kind: str, value: Any, at: str) -> bytes:
-        self._left -= 1
-        if self._left < 0:
+    def _encode_value(self, kind: str, value: Any, field_path: str) -> bytes:
+        self._values_remaining -= 1
+        if self._values_remaining < 0:
             raise ValueError(f"it has more than {MAX_VALUES:,} values")
-        array = _ARRAY.fullmatch(kind)
+        array = _ARRAY_TYPE_PATTERN.fullmatch(kind)
         if array is not None:
             if not isinstance(value, list) or int(array[2] or len(value)) != len(value):
-                raise ValueError(f"{at} is not a list of the type's length")
-            return keccak256(b"".join(self._word(array[1], v, at) for v in value))
+                raise ValueError(f"{field_path} is not a list of the type's length")
+            return keccak256(
+                b"".join(self._encode_value(array[1], v, field_path) for v in value)
+            )
         if kind in self._types:
             return bytes(32) if value is None else self.hash_struct(kind, value)
         if value is None:
-            raise ValueError(f"{at} has no value")
-        return _atomic(kind, value, at)
+            raise ValueError(f"{field_path} has no value")
+        return _encode_atomic(kind, value, field_path)
 
     def _type_hash(self, name: str) -> bytes:
         """Return EIP-712's typeHash of a struct type. The hash also covers the
         definitions of all struct types that it refers to, sorted by name.
         """
-        known = self._type_hashes.get(name)
-        if known is None:
-            found, unseen = {name}, [name]
+        cached = self._type_hashes.get(name)
+        if cached is None:
+            referenced, unseen = {name}, [name]
             while unseen:
                 fields = self._types[unseen.pop()]
                 inner = {kind.partition("[")[0] for _, kind in fields}
-                new = (inner & self._types.keys()) - found
-                found |= new
+                new = (inner & self._types.keys()) - referenced
+                referenced |= new
                 unseen += new
-            order = [name, *sorted(found - {name})]
+            order = [name, *sorted(referenced - {name})]
             text = "".join(map(self._definition, order))
-            known = self._type_hashes[name] = keccak256(text.encode())
-        return known
+            cached = self._type_hashes[name] = keccak256(text.encode())
+        return cached
 
     def _definition(self, name: str) -> str:
         return f"{name}({','.join(f'{kind} {at}' for at, kind in self._types[name])})"
 
 
-def _atomic(kind: str, value: Any, at: str) -> bytes:
+def _encode_atomic(kind: str, value: Any, field_path: str) -> bytes:
     """Return the 32-byte encoding of a value that is neither struct nor array."""
     if kind == "bool":
-        return (value not in FALSE and bool(value)).to_bytes(32, "big")
+        return (value not in FALSE_STRINGS and bool(value)).to_bytes(32, "big")
     if kind == "string":
-        text = value.encode() if isinstance(value, str) else _bytes_of(value, at)
+        text = (
+            value.encode() if isinstance(value, str) else _to_bytes(value, field_path)
+        )
         return keccak256(text)
     if kind == "address":
-        if not isinstance(value, str) or not _ADDRESS.fullmatch(value):
-            raise ValueError(f"{at} is not an address")
+        if not isinstance(value, str) or not _ADDRESS_PATTERN.fullmatch(value):
+            raise ValueError(f"{field_path} is not an address")
         return bytes.fromhex(value[2:]).rjust(32, b"\0")
-    sized = _SIZED.fullmatch(kind)
+    sized = _SIZED_TYPE_PATTERN.fullmatch(kind)
     if sized is None:
-        raise ValueError(f"{at} has the type {_short(kind)}, which is not defined")
+        raise ValueError(
+            f"{field_path} has the type {_truncate_name(kind)}, which is not defined"
+        )
     name, size = sized[1], int(sized[2] or 0)
     if name == "bytes":
-        raw = _bytes_of(value, at)
+        raw = _to_bytes(value, field_path)
         if not size:
             return keccak256(raw)
         if len(raw) > size or size > 32:
-            raise ValueError(f"{at} does not fit into {kind}")
+            raise ValueError(f"{field_path} does not fit into {kind}")
         return raw.ljust(32, b"\0")
-    return _integer(name == "int", size or 256, value, at)
+    return _encode_integer(name == "int", size or 256, value, field_path)
 
 
-def _integer(is_signed: bool, bits: int, value: Any, at: str) -> bytes:
-    if isinstance(value, str) and len(value) < 100 and _NUMBER.fullmatch(value):
+def _encode_integer(is_signed: bool, bits: int, value: Any, field_path: str) -> bytes:
+    if isinstance(value, str) and len(value) < 100 and _NUMBER_PATTERN.fullmatch(value):
         value = int(value, 16 if value[:2] in ("0x", "0X") else 10)
     if not isinstance(value, int) or isinstance(value, bool):
-        raise ValueError(f"{at} is not a whole number; pass large numbers as strings")
-    least, end = (-1 << bits - 1, 1 << bits - 1) if is_signed else (0, 1 << bits)
-    if bits > 256 or bits % 8 or not least <= value < end:
         raise ValueError(
-            f"{at} does not fit into {'int' if is_signed else 'uint'}{bits}"
+            f"{field_path} is not a whole number; pass large numbers as strings"
+        )
+    minimum, end = (-1 << bits - 1, 1 << bits - 1) if is_signed else (0, 1 << bits)
+    if bits > 256 or bits % 8 or not minimum <= value < end:
+        raise ValueError(
+            f"{field_path} does not fit into {'int' if is_signed else 'uint'}{bits}"
         )
     return value.to_bytes(32, "big", signed=is_signed)
 
 
-def _bytes_of(value: Any, at: str) -> bytes:
+def _to_bytes(value: Any, field_path: str) -> bytes:
     if isinstance(value, int) and value >= 0:
         return value.to_bytes(max(1, (value.bit_length() + 7) // 8), "big")
     if not isinstance(value, str):
-        raise ValueError(f"{at} is not a string")
-    digits = _HEX.fullmatch(value)
+        raise ValueError(f"{field_path} is not a string")
+    digits = _HEX_PATTERN.fullmatch(value)
     if digits is None:
         return value.encode()
     return bytes.fromhex(digits[1].rjust(len(digits[1]) + len(digits[1]) % 2, "0"))
 
 
-def _short(name: str) -> str:
+def _truncate_name(name: str) -> str:
     """Truncate a name for an error message."""
     return name if len(name) <= 40 else name[:40] + "..."
 
@@ -230,7 +250,7 @@ class WalletMethods:
         self._gas_cap = gas_cap
         self.sender_locks = SenderLocks()
 
-    def table(self) -> Methods:
+    def method_table(self) -> Methods:
         """Return the handlers by method name."""
         return {
             "eth_accounts": self.accounts,
@@ -251,7 +271,7 @@ class WalletMethods:
         return [hex_data(address) for address in self._keys]
 
     async def send(self, raw: Any) -> str:
-        return _hash_of(await self.submit(Params(raw, 1).object(0)))
+        return _hash_or_raise(await self.submit(Params(raw, 1).object(0)))
 
     async def submit(self, request: Mapping[str, Any]) -> Hash32 | TxError:
         """Send a request's transaction from a known or impersonated account.
@@ -264,13 +284,19 @@ class WalletMethods:
             # instead of causing an error about funds or gas.
             self._key(sender)
             has_blobs = request.get("blobs") is not None
-            if self._chain.has_blobs and request.get(HASHES) and not has_blobs:
+            if (
+                self._chain.has_blobs
+                and request.get(BLOB_HASHES_FIELD)
+                and not has_blobs
+            ):
                 raise invalid_params("blob transaction without its blobs")
         return await self._submit(request, self.encode)
 
     async def send_unsigned(self, raw: Any) -> str:
         """Send a transaction from any account, without a signature."""
-        return _hash_of(await self._submit(Params(raw, 1).object(0), _marked))
+        return _hash_or_raise(
+            await self._submit(Params(raw, 1).object(0), _encode_impersonated)
+        )
 
     async def sign_transaction(self, raw: Any) -> str | dict[str, Any]:
         """Sign a transaction and return {raw, tx}, as geth does and web3.py expects.
@@ -281,17 +307,19 @@ class WalletMethods:
         request = self._with_sender(Params(raw, 1).object(0))
         sender = parse_address(request["from"], "from")
         key = self._key(sender)
-        sidecar = await self._sidecar_of(request)
-        async with self.sender_locks.of(sender):
-            request = _naming(request, sidecar)
+        sidecar = await self._parse_sidecar(request)
+        async with self.sender_locks.lock_for(sender):
+            request = _with_blob_hashes(request, sidecar)
             tx = await fill_with_fees(self._chain, request, self._gas_cap)
-        signed = _signed(tx, key)
-        shown = transaction_json(decode_transaction(signed), sender, WAITING, None)
+        signed = _encode_with_signature(tx, key)
+        tx_json = transaction_json(
+            decode_transaction(signed), sender, PENDING_POSITION, None
+        )
         if sidecar is not None:
-            signed = sidecar.sent_with(signed)
+            signed = sidecar.network_encoding(signed)
         if self._chain.compat == "anvil":
             return hex_data(signed)
-        return {"raw": hex_data(signed), "tx": shown}
+        return {"raw": hex_data(signed), "tx": tx_json}
 
     async def _submit(
         self,
@@ -300,13 +328,13 @@ class WalletMethods:
     ) -> Hash32 | TxError:
         request = self._with_sender(request)
         sender = parse_address(request["from"], "from")
-        request = _naming(request, await self._sidecar_of(request))
+        request = _with_blob_hashes(request, await self._parse_sidecar(request))
         if request.get("nonce") is not None:
             return await self._fill_and_submit(request, sender, encode)
         # Hold the sender's lock until this transaction is mined or in the pool. The
         # nonce and gas estimate of the sender's next transaction may depend on this
         # one.
-        async with self.sender_locks.of(sender):
+        async with self.sender_locks.lock_for(sender):
             return await self._fill_and_submit(request, sender, encode)
 
     async def _fill_and_submit(
@@ -316,22 +344,22 @@ class WalletMethods:
         encode: Encode,
     ) -> Hash32 | TxError:
         tx = await fill_with_fees(self._chain, request, self._gas_cap)
-        [answer] = await self._chain.submit_any([encode(tx, sender)])
+        [answer] = await self._chain.submit_allowing_unsigned([encode(tx, sender)])
         return answer
 
-    async def _sidecar_of(self, request: Mapping[str, Any]) -> Sidecar | None:
+    async def _parse_sidecar(self, request: Mapping[str, Any]) -> Sidecar | None:
         """Return the request's verified blob sidecar, if any. Raises RpcError."""
         if not self._chain.has_blobs or request.get("blobs") is None:
             return None
-        return await asyncio.to_thread(Sidecar.of_request, request)
+        return await asyncio.to_thread(Sidecar.from_request, request)
 
     def encode(self, tx: Transaction, sender: Address) -> bytes:
         """Return the raw signed transaction. For an impersonated sender, it has a fake
         signature that contains the sender's address.
         """
         if self._is_impersonated(sender):
-            return _marked(tx, sender)
-        return _signed(tx, self._key(sender))
+            return _encode_impersonated(tx, sender)
+        return _encode_with_signature(tx, self._key(sender))
 
     def _is_impersonated(self, sender: Address) -> bool:
         chain = self._chain
@@ -339,34 +367,34 @@ class WalletMethods:
 
     async def sign(self, raw: Any) -> str:
         params = Params(raw, 2)
-        return self._personal(params.address(0), params.data(1))
+        return self._sign_personal_message(params.address(0), params.data(1))
 
     async def personal_sign(self, raw: Any) -> str:
         """Return the EIP-191 signature of a message. Params: [data, address]."""
         params = Params(raw, 3)
-        return self._personal(params.address(1), params.data(0))
+        return self._sign_personal_message(params.address(1), params.data(0))
 
     async def sign_typed_data(self, raw: Any) -> str:
         """Sign EIP-712 typed data, which ethers and wallets send as a JSON string."""
         params = Params(raw, 2)
         key = self._key(params.address(0))
         try:
-            digest = digest_of(params.required(1))
+            digest = typed_data_digest(params.required(1))
         except ValueError as error:
             raise invalid_params(f"invalid typed data: {error}") from None
         return _signature(key, digest)
 
-    def _personal(self, at: Address, message: bytes) -> str:
+    def _sign_personal_message(self, address: Address, message: bytes) -> str:
         prefixed = PERSONAL_PREFIX + str(len(message)).encode() + message
-        return _signature(self._key(at), keccak256(prefixed))
+        return _signature(self._key(address), keccak256(prefixed))
 
-    def _key(self, at: Address) -> PrivateKey:
-        key = self._keys.get(at)
+    def _key(self, address: Address) -> PrivateKey:
+        key = self._keys.get(address)
         if key is None:
             raise RpcError(
                 -32602,
-                f"no signer available for 0x{at.hex()}: it is not in eth_accounts; "
-                "impersonate it, or sign and use eth_sendRawTransaction",
+                f"no signer available for 0x{address.hex()}: it is not in "
+                "eth_accounts; impersonate it, or sign and use eth_sendRawTransaction",
             )
         return key
 
@@ -376,30 +404,32 @@ class WalletMethods:
         return request
 
 
-def _naming(request: Mapping[str, Any], sidecar: Sidecar | None) -> Mapping[str, Any]:
+def _with_blob_hashes(
+    request: Mapping[str, Any], sidecar: Sidecar | None
+) -> Mapping[str, Any]:
     """Return a copy of the transaction request with `blobVersionedHashes` filled in
     from the blob sidecar, if there is one.
     """
     if sidecar is None:
         return request
-    return {**request, HASHES: list(map(hex_data, sidecar.hashes))}
+    return {**request, BLOB_HASHES_FIELD: list(map(hex_data, sidecar.hashes))}
 
 
-def _hash_of(answer: Hash32 | TxError) -> str:
+def _hash_or_raise(answer: Hash32 | TxError) -> str:
     if isinstance(answer, TxError):
-        raise refused(answer)
+        raise rejection_error(answer)
     return hex_data(answer)
 
 
-def _signed(tx: Transaction, key: PrivateKey) -> bytes:
+def _encode_with_signature(tx: Transaction, key: PrivateKey) -> bytes:
     signature = key.sign(keccak256(signing_payload(tx)))
     r, s = (int.from_bytes(signature[at : at + 32], "big") for at in (0, 32))
     return encode_signed(tx, signature[64], r, s)
 
 
-def _marked(tx: Transaction, sender: Address) -> bytes:
-    plain = replace(tx, type=tx.type if tx.type in (BLOB, SET_CODE) else DYNAMIC_FEE)
-    return encode_signed(plain, 0, int.from_bytes(sender, "big"), MARK_S)
+def _encode_impersonated(tx: Transaction, sender: Address) -> bytes:
+    typed_tx = replace(tx, type=tx.type if tx.type in (BLOB, SET_CODE) else DYNAMIC_FEE)
+    return encode_signed(typed_tx, 0, int.from_bytes(sender, "big"), IMPERSONATION_S)
 
 
 def _signature(key: PrivateKey, digest: Hash32) -> str:

@@ -9,7 +9,7 @@ accounts of all senders in the pool again.
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from chandlery.node.driver.context import Context
+from chandlery.node.driver.context import DriverContext
 from chandlery.node.execution.executor import Executor, UnknownState
 from chandlery.node.primitives.types import Address, Hash32
 
@@ -22,11 +22,11 @@ refresh is costly, because it reads the account of every sender in the pool.
 class AccountRefresher:
     """Reads the nonces and balances of the pool's senders after new blocks."""
 
-    def __init__(self, context: Context, on_changed: Callable[[], None]) -> None:
+    def __init__(self, context: DriverContext, on_changed: Callable[[], None]) -> None:
         """`on_changed` is called when transactions may have become executable."""
         self._context = context
         self._on_changed = on_changed
-        self._alarm = context.alarm(self._on_due)
+        self._timer = context.create_timer(self._on_timer)
         self._is_stale = self._is_reading = False
         self._earliest_ms = 0
 
@@ -40,9 +40,9 @@ class AccountRefresher:
 
     def _schedule(self) -> None:
         if self._is_stale and not self._is_reading:
-            self._alarm.set(self._earliest_ms)
+            self._timer.set(self._earliest_ms)
 
-    def _on_due(self) -> None:
+    def _on_timer(self) -> None:
         self._is_stale, self._is_reading = False, True
         self._context.tasks.spawn(self._refresh())
 
@@ -50,14 +50,15 @@ class AccountRefresher:
         context = self._context
         executor, digest = context.ports.executor, context.head.header.digest
         read = partial(_changed_senders, executor, digest, context.pool.accounts())
-        if changed := await context.ports.lanes.admission(read):
+        if changed := await context.ports.workers.admission(read):
             # A new block may have been committed during the read on the worker thread,
             # so read the changed accounts again at the current chain head.
-            found = executor.view(context.head.header.digest).accounts(changed)
+            account_states = executor.view(context.head.header.digest).accounts(changed)
             touched = [
-                (at, n, wei) for at, (n, wei) in zip(changed, found, strict=True)
+                (at, n, wei)
+                for at, (n, wei) in zip(changed, account_states, strict=True)
             ]
-            context.note_dropped(context.pool.on_block((), touched, context.now_ms))
+            context.record_dropped(context.pool.on_block((), touched, context.now_ms))
             self._on_changed()
         self._is_reading = False
         self._earliest_ms = context.now_ms + REFRESH_INTERVAL_MS
@@ -65,17 +66,21 @@ class AccountRefresher:
 
 
 def _changed_senders(
-    executor: Executor, digest: Hash32, known: Mapping[Address, tuple[int, int]]
+    executor: Executor, digest: Hash32, cached_states: Mapping[Address, tuple[int, int]]
 ) -> list[Address]:
     """Return the senders whose nonce or balance has changed.
 
-    The values in `known` are compared with the state after the block with hash
+    The values in `cached_states` are compared with the state after the block with hash
     `digest`.
     """
-    senders = list(known)
+    senders = list(cached_states)
     try:
-        found = executor.view(digest).accounts(senders)
+        account_states = executor.view(digest).accounts(senders)
     # So many blocks were committed meanwhile that this block's state was pruned.
     except UnknownState:
         return senders
-    return [at for at, now in zip(senders, found, strict=True) if now != known[at]]
+    return [
+        at
+        for at, now in zip(senders, account_states, strict=True)
+        if now != cached_states[at]
+    ]

@@ -12,16 +12,20 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
-from chandlery.node.chain.block import Block, bits_of
+from chandlery.node.chain.block import Block, bloom_mask
 from chandlery.node.chain.changes import CHANGES_CONTRACT
-from chandlery.node.chain.validators import CommitCertificate, ValidatorSet, successors
+from chandlery.node.chain.validators import (
+    CommitCertificate,
+    ValidatorSet,
+    continuing_validators,
+)
 from chandlery.node.consensus.effects import CommitBlock
 from chandlery.node.consensus.events import NewHeight
 from chandlery.node.consensus.timers import EngineConfig
-from chandlery.node.driver.context import Body, Context, reference_of
+from chandlery.node.driver.context import DriverContext, ExecutedBody, block_reference
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.loop import RefusedForSafety
-from chandlery.node.driver.pacing import Pacing
+from chandlery.node.driver.pacing import BlockPacer
 from chandlery.node.driver.ports import (
     DiskFull,
 )
@@ -35,27 +39,30 @@ START_POLL_S = 0.25
 """Interval at which the wall clock is checked while waiting for the genesis time. A
 single long sleep would miss adjustments to the clock.
 """
-MAX_UNWRITTEN = 64
+MAX_UNINDEXED_BLOCKS = 64
 """Maximum number of blocks whose transaction index entries are not yet on disk. At this
 limit, the next commit waits until the entries are written.
 """
-WRITE_AFTER_S = 10.0
-INDEX_BATCH_BLOCKS = MAX_UNWRITTEN // 2
+INDEX_FLUSH_DELAY_S = 10.0
+INDEX_BATCH_BLOCKS = MAX_UNINDEXED_BLOCKS // 2
 """Number of blocks whose transaction index entries are written to disk in one batch. A
-smaller batch is written after WRITE_AFTER_S. Batching helps because each write touches
-pages all over the index.
+smaller batch is written after INDEX_FLUSH_DELAY_S. Batching helps because each write
+touches pages all over the index.
 """
-CHANGES_BITS = bits_of(CHANGES_CONTRACT)
+SETTINGS_VOTE_BLOOM_BITS = bloom_mask(CHANGES_CONTRACT)
 """The bits that are set in a block's logs bloom when the block contains a validator's
 vote to change the chain's settings.
 """
 
 
-class Commits:
+class BlockCommitter:
     """The only component that writes final blocks."""
 
     def __init__(
-        self, context: Context, pacing: Pacing, on_head: Callable[[bool], None]
+        self,
+        context: DriverContext,
+        pacing: BlockPacer,
+        on_head: Callable[[bool], None],
     ) -> None:
         """`on_head` is called for each new chain head, before the consensus engine is
         notified. Its argument says whether the validator set has changed.
@@ -64,12 +71,12 @@ class Commits:
         self._pacing = pacing
         self._on_head = on_head
         self._lock = asyncio.Lock()
-        self._flush_alarm = context.alarm(self._begin_flush)
+        self._flush_timer = context.create_timer(self._begin_flush)
         self._is_flush_planned = self._is_flushing = False
         self._is_waiting = False
-        self.begun = False
+        self.has_started = False
 
-    def begin(self) -> None:
+    def start_consensus(self) -> None:
         """Start consensus by notifying the engine of the current chain head.
 
         If the genesis time is still in the future, the notification waits until then.
@@ -77,15 +84,15 @@ class Commits:
         if self._context.starts_in_s:
             if not self._is_waiting:
                 self._is_waiting = True
-                self._context.tasks.spawn(self._begin_in_time())
-        elif not self.begun:
-            self.begun = True
-            self._context.post(self._new_height(0))
+                self._context.tasks.spawn(self._start_at_genesis_time())
+        elif not self.has_started:
+            self.has_started = True
+            self._context.post_event(self._new_height_event(0))
 
-    async def _begin_in_time(self) -> None:
+    async def _start_at_genesis_time(self) -> None:
         while self._context.starts_in_s:  # noqa: ASYNC110
             await asyncio.sleep(START_POLL_S)
-        self.begin()
+        self.start_consensus()
 
     def on_commit(self, effect: CommitBlock) -> None:
         """Commit a block that consensus has decided on, and then send a NewHeight event
@@ -97,7 +104,7 @@ class Commits:
         context, digest = self._context, certificate.digest
         body = context.bodies.get(digest)
         if body is not None:
-            await self._finalise(body, certificate)
+            await self._finalize_block(body, certificate)
             return
         prepared = context.ports.store.body(digest)
         if prepared is None:
@@ -130,14 +137,14 @@ class Commits:
                 if number <= self._context.height:
                     return
                 raise
-        self._context.participation.note_final(certified.signers, body.height)
-        await self._finalise(body, certified.certificate)
+        self._context.participation.record_final_signers(certified.signers, body.height)
+        await self._finalize_block(body, certified.certificate)
 
-    async def _execute(self, certified: CertifiedBlock) -> Body:
+    async def _execute(self, certified: CertifiedBlock) -> ExecutedBody:
         executor, block = self._context.ports.executor, certified.block
         await self._context.validate_body(block, certified.raw_block)
         try:
-            executed = await self._context.executor_lane(
+            executed = await self._context.executor_lock(
                 lambda: executor.execute(certified.raw_block)
             )
         except BlockInvalid as error:
@@ -147,110 +154,117 @@ class Commits:
                 "node's executor or state is wrong, or more than f validators are "
                 "Byzantine"
             ) from error
-        return Body(
-            reference_of(block), certified.raw_block, block.transactions, executed
+        return ExecutedBody(
+            block_reference(block), certified.raw_block, block.transactions, executed
         )
 
-    async def _finalise(self, body: Body, certificate: CommitCertificate) -> None:
+    async def _finalize_block(
+        self, body: ExecutedBody, certificate: CommitCertificate
+    ) -> None:
         async with self._lock:
             context, executor = self._context, self._context.ports.executor
             if body.height != context.height + 1:
                 return
             digest = body.reference.digest
             final = FinalBlock(
-                block=Block(body.reference.header, body.raws),
+                block=Block(body.reference.header, body.raw_transactions),
                 receipts=body.executed.receipts,
                 validators=self._next_validators(body),
                 hashes=body.reference.transaction_hashes,
                 encoded=body.block,
                 certificate=certificate.encode(),
             )
-            store, lane = context.ports.store, context.executor_lane
-            commit = partial(_commit, executor, digest, body.block)
+            store, worker = context.ports.store, context.executor_lock
+            commit = partial(_commit_state, executor, digest, body.block)
             is_committed = False
 
-            def work() -> None:
+            def store_and_commit() -> None:
                 nonlocal is_committed
                 store.append(final)
-                with lane.taken() as is_free:
+                with worker.try_acquire() as is_free:
                     # If the block executor is idle, commit the block's state right
                     # here. That avoids a switch to the executor's thread.
                     if is_free:
                         commit()
                         is_committed = True
 
-            await context.write(work)
+            await context.write_durably(store_and_commit)
             if not is_committed:
-                await lane(commit)
-            context.measures.committed(certificate.round)
-            context.measures.left(context.now_ms)
-            self._advance(final, body)
-            while store.staged_blocks() >= MAX_UNWRITTEN:
+                await worker(commit)
+            context.measures.record_commit(certificate.round)
+            context.measures.record_round_end(context.now_ms)
+            self._advance_head(final, body)
+            while store.staged_block_count() >= MAX_UNINDEXED_BLOCKS:
                 await self._flush()
 
-    def _next_validators(self, body: Body) -> ValidatorSet:
+    def _next_validators(self, body: ExecutedBody) -> ValidatorSet:
         """Return the validator set that applies after this block. If the validator
         contract's storage is malformed, the set stays unchanged.
         """
         continued, digest = self._context.genesis.continued, body.reference.digest
-        if found := successors(continued, body.height, digest):
-            return found
+        if successor_set := continuing_validators(continued, body.height, digest):
+            return successor_set
         members = body.executed.validators
         current = self._context.head.validators
         if members is None or members == current.addresses:
             return current
         return ValidatorSet(members)
 
-    def _advance(self, final: FinalBlock, body: Body) -> None:
+    def _advance_head(self, final: FinalBlock, body: ExecutedBody) -> None:
         """Update the chain head, the transaction pool and all other in-memory state for
         a new final block, without yielding to other tasks.
         """
         context, header = self._context, final.header
         changed = final.validators != context.head.validators
-        context.measures.proposed(
+        context.measures.record_proposer(
             context.head.validators, context.head.header.coinbase, header.coinbase
         )
         context.head, context.has_new_block = final, True
-        if int.from_bytes(header.logs_bloom, "big") & CHANGES_BITS == CHANGES_BITS:
+        if (
+            int.from_bytes(header.logs_bloom, "big") & SETTINGS_VOTE_BLOOM_BITS
+            == SETTINGS_VOTE_BLOOM_BITS
+        ):
             context.read_schedule()
         context.head_since_ms = context.now_ms
         context.recent_coinbases.append(header.coinbase)
-        context.participation.note_final((header.coinbase,), header.number)
+        context.participation.record_final_signers((header.coinbase,), header.number)
         if changed:
             context.participation.on_head(context.head)
-        context.bodies.forget_through(header.number)
+        context.bodies.evict_through(header.number)
         context.tasks.cancel_through(header.number)
         context.ports.store.stage(final)
-        context.ports.journal.forget(final.hashes)
-        context.note_dropped(
+        context.ports.journal.remove(final.hashes)
+        context.record_dropped(
             context.pool.on_block(final.hashes, body.executed.touched, context.now_ms)
         )
         context.apply_schedule()
         self._on_head(changed)
-        if self.begun:
-            context.post(self._new_height(len(final.hashes)))
+        if self.has_started:
+            context.post_event(self._new_height_event(len(final.hashes)))
         context.heads.publish_soon(final)
-        self._plan_flush()
+        self._schedule_flush()
 
-    def _plan_flush(self) -> None:
-        staged = self._context.ports.store.staged_blocks()
+    def _schedule_flush(self) -> None:
+        staged = self._context.ports.store.staged_block_count()
         if self._is_flushing or not staged:
             return
         if staged >= INDEX_BATCH_BLOCKS:
             self._begin_flush()
         elif not self._is_flush_planned:
             self._is_flush_planned = True
-            self._flush_alarm.set(self._context.now_ms + int(WRITE_AFTER_S * 1000))
+            self._flush_timer.set(
+                self._context.now_ms + int(INDEX_FLUSH_DELAY_S * 1000)
+            )
 
     def _begin_flush(self) -> None:
-        self._flush_alarm.set(None)
+        self._flush_timer.set(None)
         self._is_flush_planned, self._is_flushing = False, True
-        self._context.tasks.spawn(self._flush_and_plan())
+        self._context.tasks.spawn(self._flush_and_reschedule())
 
-    async def _flush_and_plan(self) -> None:
+    async def _flush_and_reschedule(self) -> None:
         await self._flush()
         self._is_flushing = False
-        self._plan_flush()
+        self._schedule_flush()
 
     async def _flush(self) -> None:
         """Write the transaction index to disk. If the disk is full, pause and return,
@@ -258,11 +272,11 @@ class Commits:
         """
         context, store = self._context, self._context.ports.store
         try:
-            await context.ports.lanes.background(store.flush)
+            await context.ports.workers.background(store.flush)
         except DiskFull:
             await asyncio.sleep(context.settings.disk_retry_ms / 1000)
 
-    def _new_height(self, included: int) -> NewHeight:
+    def _new_height_event(self, included: int) -> NewHeight:
         context = self._context
         return NewHeight(
             at_ms=context.now_ms,
@@ -270,13 +284,13 @@ class Commits:
             validators=context.head.validators,
             recent_coinbases=tuple(context.recent_coinbases),
             pending=self._pacing.on_head(included),
-            config=EngineConfig.following_need(
+            config=EngineConfig.for_on_demand_blocks(
                 context.ports.signer.address, context.consensus
             ),
         )
 
 
-def _commit(executor: Executor, digest: Hash32, block: bytes) -> None:
+def _commit_state(executor: Executor, digest: Hash32, block: bytes) -> None:
     """Commit a block's state. If the executor has discarded the result of executing the
     block, execute the block again first.
     """

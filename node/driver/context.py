@@ -15,33 +15,33 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from chandlery.node.chain.binding import validate_body
 from chandlery.node.chain.block import Block, HeaderRules
-from chandlery.node.chain.changes import ReleaseTooOld, Schedule, read_changes
+from chandlery.node.chain.changes import ReleaseTooOld, SettingsSchedule, read_changes
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis
 from chandlery.node.chain.validators import Signer, SigningDomain, Verifier
 from chandlery.node.consensus.events import RECENT_COINBASES, Event
 from chandlery.node.consensus.messages import BlockReference
 from chandlery.node.driver.heads import BlockAndReceipts, FinalBlock, Topic
-from chandlery.node.driver.measures import Measures
-from chandlery.node.driver.participation import Participation
+from chandlery.node.driver.measures import DriverMetrics
+from chandlery.node.driver.participation import ParticipationTracker
 from chandlery.node.driver.ports import (
+    AddressRecordStore,
     BlockStore,
     Clock,
     DiskFull,
-    Lanes,
     Network,
-    NoJournal,
-    NoRecordKeeper,
+    NullAddressRecordStore,
+    NullJournal,
     PoolJournal,
-    RecordKeeper,
     SafetyLog,
     WireMessage,
+    WorkerThreads,
 )
-from chandlery.node.execution.executor import Executed, Executor
+from chandlery.node.execution.executor import ExecutionResult, Executor
 from chandlery.node.execution.select import list_root
 from chandlery.node.gossip.records import AddressBook
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.pool import TxPool
-from chandlery.node.txpool.queues import Dropped, DropReason
+from chandlery.node.txpool.queues import DroppedTransaction, DropReason
 
 
 class DriverTasks:
@@ -54,7 +54,7 @@ class DriverTasks:
         # Maps each task to a block height. The task is cancelled when the block at that
         # height becomes final. A height of -1 means never.
         self._tasks: dict[asyncio.Task[None], int] = {}
-        self._alarms: list[Alarm] = []
+        self._timers: list[Timer] = []
 
     def spawn(
         self, work: Coroutine[Any, Any, None], height: int = -1
@@ -64,7 +64,7 @@ class DriverTasks:
         """
         task = asyncio.get_running_loop().create_task(work)
         self._tasks[task] = height
-        task.add_done_callback(self._done)
+        task.add_done_callback(self._on_task_done)
         return task
 
     def cancel_through(self, height: int) -> None:
@@ -73,27 +73,27 @@ class DriverTasks:
             if 0 <= bound <= height:
                 task.cancel()
 
-    def alarm(self, clock: Clock, on_due: Callable[[], None]) -> "Alarm":
+    def create_timer(self, clock: Clock, on_due: Callable[[], None]) -> "Timer":
         """Create a timer that is disabled by `close`."""
-        self._alarms.append(Alarm(clock, on_due))
-        return self._alarms[-1]
+        self._timers.append(Timer(clock, on_due))
+        return self._timers[-1]
 
     async def close(self) -> None:
         """Disable all timers, cancel all tasks, and wait until the tasks have ended."""
-        for alarm in self._alarms:
-            alarm.close()
+        for timer in self._timers:
+            timer.close()
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _done(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.pop(task, None)
         if not task.cancelled() and (error := task.exception()) is not None:
             self._on_failure(error)
 
 
-class Alarm:
+class Timer:
     """A timer on the monotonic clock. Setting it again replaces the deadline.
 
     Most deadlines are postponed or cleared before they expire, several times per block.
@@ -103,7 +103,7 @@ class Alarm:
 
     def __init__(self, clock: Clock, on_due: Callable[[], None]) -> None:
         self._clock = clock
-        self._on_due = on_due
+        self._callback = on_due
         self._handle: asyncio.TimerHandle | None = None
         self._armed_ms = 0
         """The time at which the event loop's timer fires, if one is scheduled."""
@@ -127,7 +127,7 @@ class Alarm:
     def _arm(self, deadline_ms: int) -> None:
         wait_ms = max(0, deadline_ms - self._clock.monotonic_ms())
         loop = asyncio.get_running_loop()
-        self._handle = loop.call_later(wait_ms / 1000, self._ring)
+        self._handle = loop.call_later(wait_ms / 1000, self._fire)
         self._armed_ms = deadline_ms
 
     def _disarm(self) -> None:
@@ -135,7 +135,7 @@ class Alarm:
             self._handle.cancel()
             self._handle = None
 
-    def _ring(self) -> None:
+    def _fire(self) -> None:
         self._handle, deadline_ms = None, self._deadline_ms
         if deadline_ms is None:
             return
@@ -145,7 +145,7 @@ class Alarm:
             self._arm(deadline_ms)
             return
         self._deadline_ms = None
-        self._on_due()
+        self._callback()
 
 
 T = TypeVar("T")
@@ -153,13 +153,13 @@ T = TypeVar("T")
 
 TRANSFER_GAS = 21_000
 """The gas of a plain transfer, which is the least that a transaction uses."""
-SMALL_GAS = 500_000
+SMALL_BLOCK_GAS = 500_000
 """A block that uses less gas than this always executes within a few milliseconds."""
 INLINE_BODY_ITEMS, INLINE_BODY_BYTES = 128, 128_000
 """A body up to this size is checked against its header on the event loop."""
 
 
-class ExecutorLane:
+class ExecutorLock:
     """A lock that lets one caller at a time change the block executor's state.
 
     There are two ways to use an instance `lock`:
@@ -168,7 +168,7 @@ class ExecutorLane:
         result = await lock(function)
 
         # Take the lock only if it is free, and stay on the current thread.
-        with lock.taken() as is_free:
+        with lock.try_acquire() as is_free:
             if is_free:
                 function()
 
@@ -176,29 +176,29 @@ class ExecutorLane:
     block.
     """
 
-    def __init__(self, lanes: Lanes) -> None:
-        self._lanes = lanes
+    def __init__(self, lanes: WorkerThreads) -> None:
+        self._workers = lanes
         self._lock = threading.Lock()
 
     async def __call__(self, work: Callable[[], T], gas: float = math.inf) -> T:
         """Call `work` while holding the lock, normally on the executor's thread.
 
-        If `gas` is below SMALL_GAS and the lock is free, `work` may run directly on the
-        event loop instead.
+        If `gas` is below SMALL_BLOCK_GAS and the lock is free, `work` may run directly
+        on the event loop instead.
         """
-        if gas < SMALL_GAS and self._lanes.small_at_once:
-            with self.taken() as is_free:
+        if gas < SMALL_BLOCK_GAS and self._workers.inline_small_work:
+            with self.try_acquire() as is_free:
                 if is_free:
                     return work()
 
-        def alone() -> T:
+        def run_locked() -> T:
             with self._lock:
                 return work()
 
-        return await self._lanes.executor(alone)
+        return await self._workers.executor(run_locked)
 
     @contextmanager
-    def taken(self) -> Iterator[bool]:
+    def try_acquire(self) -> Iterator[bool]:
         """Try to take the lock without waiting, and yield whether that succeeded."""
         is_free = self._lock.acquire(blocking=False)
         try:
@@ -208,25 +208,26 @@ class ExecutorLane:
                 self._lock.release()
 
 
-MAX_OPEN = 256
-MAX_OPEN_PER_PEER = 8
+MAX_PENDING_REQUESTS = 256
+MAX_PENDING_REQUESTS_PER_PEER = 8
 """Beyond this number, a peer's oldest request is given up. A silent peer therefore
-cannot use up MAX_OPEN.
+cannot use up MAX_PENDING_REQUESTS.
 """
 
 
-class Answer(Protocol):
+class PeerResponse(Protocol):
     """A response, which carries the id of its request."""
 
     @property
     def request_id(self) -> int: ...
 
 
-A = TypeVar("A", bound=Answer)
+A = TypeVar("A", bound=PeerResponse)
 
 
-class Requests(Generic[A]):
-    """Up to MAX_OPEN open requests to peers, matched with responses by peer and id.
+class PendingRequests(Generic[A]):
+    """Up to MAX_PENDING_REQUESTS open requests to peers, matched with responses by peer
+    and id.
 
     Unexpected responses are ignored. A request returns None if it times out or its peer
     disconnects, and the caller then tries another peer.
@@ -236,9 +237,9 @@ class Requests(Generic[A]):
         self._network = network
         self._timeout_s = timeout_ms / 1000
         self._next_id = 1
-        self._open: dict[tuple[Address, int], asyncio.Future[A | None]] = {}
+        self._pending: dict[tuple[Address, int], asyncio.Future[A | None]] = {}
 
-    async def ask(
+    async def request(
         self,
         peer: Address,
         question_of: Callable[[int], WireMessage],
@@ -248,44 +249,46 @@ class Requests(Generic[A]):
 
         `question_of` builds the request message from a new request id.
         """
-        earlier = [f for (p, _), f in self._open.items() if p == peer and not f.done()]
-        if len(earlier) >= MAX_OPEN_PER_PEER:
-            _give_up(earlier[0])
-        if len(self._open) >= MAX_OPEN:
+        earlier = [
+            f for (p, _), f in self._pending.items() if p == peer and not f.done()
+        ]
+        if len(earlier) >= MAX_PENDING_REQUESTS_PER_PEER:
+            _abandon_request(earlier[0])
+        if len(self._pending) >= MAX_PENDING_REQUESTS:
             return None
         number = self._next_id
         self._next_id += 1
         loop = asyncio.get_running_loop()
         future: asyncio.Future[A | None] = loop.create_future()
         timeout_s = self._timeout_s if timeout_ms is None else timeout_ms / 1000
-        timer = loop.call_later(timeout_s, _give_up, future)
-        self._open[peer, number] = future
+        timer = loop.call_later(timeout_s, _abandon_request, future)
+        self._pending[peer, number] = future
         try:
             self._network.send(peer, question_of(number))
             return await future
         finally:
             timer.cancel()
-            del self._open[peer, number]
+            del self._pending[peer, number]
 
-    def on_answer(self, peer: Address, answer: A) -> None:
+    def on_response(self, peer: Address, answer: A) -> None:
         """Deliver a response to the request that waits for it."""
-        future = self._open.get((peer, answer.request_id))
+        future = self._pending.get((peer, answer.request_id))
         if future is not None and not future.done():
             future.set_result(answer)
 
     def on_disconnected(self, peer: Address) -> None:
         """Fail the peer's pending requests."""
-        for (asked, _), future in list(self._open.items()):
-            if asked == peer:
-                _give_up(future)
+        for (asked_peer, _), future in list(self._pending.items()):
+            if asked_peer == peer:
+                _abandon_request(future)
 
 
-def _give_up(future: "asyncio.Future[A | None]") -> None:
+def _abandon_request(future: "asyncio.Future[A | None]") -> None:
     if not future.done():
         future.set_result(None)
 
 
-MAX_BODIES = 12
+MAX_CACHED_BODIES = 12
 """Maximum number of executed blocks that are kept in memory until one becomes final.
 
 The block executor can hold MAX_PENDING_BLOCKS such blocks. This limit is lower, to
@@ -294,13 +297,13 @@ leave room for blocks that are downloaded by block sync.
 
 
 @dataclass(frozen=True, slots=True)
-class Body:
+class ExecutedBody:
     """A block and the result of executing it."""
 
     reference: BlockReference
     block: bytes
-    raws: tuple[bytes, ...]
-    executed: Executed
+    raw_transactions: tuple[bytes, ...]
+    executed: ExecutionResult
 
     @property
     def height(self) -> int:
@@ -308,12 +311,12 @@ class Body:
         return self.reference.header.number
 
 
-def reference_of(block: Block) -> BlockReference:
+def block_reference(block: Block) -> BlockReference:
     """Return a block's header together with the hashes of its transactions."""
     return BlockReference(block.header, tuple(block.transaction_hashes()))
 
 
-class Bodies:
+class BodyCache:
     """A cache of the executed blocks of the current height, keyed by block hash.
 
     Every consensus round may add a block, so the oldest block is evicted at the limit.
@@ -322,38 +325,40 @@ class Bodies:
     """
 
     def __init__(self) -> None:
-        self._bodies: dict[Hash32, Body] = {}
+        self._bodies: dict[Hash32, ExecutedBody] = {}
 
-    def get(self, digest: Hash32) -> Body | None:
+    def get(self, digest: Hash32) -> ExecutedBody | None:
         """Return an executed block, or None."""
         return self._bodies.get(digest)
 
-    def renew(self, digest: Hash32) -> None:
+    def mark_recently_used(self, digest: Hash32) -> None:
         """Make a cached block the last one to be evicted."""
         if digest in self._bodies:
             self._bodies[digest] = self._bodies.pop(digest)
 
-    def add(self, body: Body) -> list[Hash32]:
+    def add(self, body: ExecutedBody) -> list[Hash32]:
         """Add a block, and return the digests of the blocks that it evicted."""
         self._bodies[body.reference.digest] = body
-        gone = list(self._bodies)[:-MAX_BODIES]
-        for digest in gone:
+        evicted = list(self._bodies)[:-MAX_CACHED_BODIES]
+        for digest in evicted:
             del self._bodies[digest]
-        return gone
+        return evicted
 
-    def find(self, wanted: dict[Hash32, None]) -> dict[Hash32, bytes]:
+    def find_transactions(self, wanted: dict[Hash32, None]) -> dict[Hash32, bytes]:
         """Search the cached blocks for the transaction hashes in `wanted`. Return a
         mapping from hash to raw transaction for those that are found.
         """
-        found = {}
+        txs_by_hash = {}
         for body in self._bodies.values():
             hashes = body.reference.transaction_hashes
-            for transaction_hash, raw in zip(hashes, body.raws, strict=True):
+            for transaction_hash, raw in zip(
+                hashes, body.raw_transactions, strict=True
+            ):
                 if transaction_hash in wanted:
-                    found[transaction_hash] = raw
-        return found
+                    txs_by_hash[transaction_hash] = raw
+        return txs_by_hash
 
-    def forget_through(self, height: int) -> None:
+    def evict_through(self, height: int) -> None:
         """Remove all blocks up to this height."""
         self._bodies = {d: b for d, b in self._bodies.items() if b.height > height}
 
@@ -361,7 +366,7 @@ class Bodies:
 log = logging.getLogger(__name__)
 
 
-def _nowhere(_: str) -> str:
+def _empty_endpoint(_: str) -> str:
     """Return an empty endpoint. This is the default for a node that accepts no incoming
     connections.
     """
@@ -395,7 +400,7 @@ class DriverSettings:
     """Interval between attempts to write to a full disk."""
     endpoint: str = ""
     """The HOST:PORT at which other nodes can dial this node, or ""."""
-    endpoint_at: Callable[[str], str] = _nowhere
+    endpoint_at: Callable[[str], str] = _empty_endpoint
     """A function that is used when `endpoint` is empty. It takes this node's IP address
     as peers see it, and returns the HOST:PORT to announce, or "" to announce none.
     """
@@ -405,11 +410,11 @@ class DriverSettings:
     """A retired setting, which is accepted and ignored."""
 
 
-def _unheard(*_: object) -> None:
+def _noop(*_: object) -> None:
     """Do nothing. This is the default for optional callbacks."""
 
 
-def _none_wait() -> int:
+def _no_queued_transactions() -> int:
     return 0
 
 
@@ -423,7 +428,7 @@ class DriverPorts:
     """
 
     clock: Clock
-    lanes: Lanes
+    workers: WorkerThreads
     store: BlockStore
     safety: SafetyLog
     executor: Executor
@@ -431,22 +436,22 @@ class DriverPorts:
     signer: Signer
     verifier: Verifier
     on_event: Callable[[dict[str, object]], None] | None = None
-    journal: PoolJournal = field(default_factory=NoJournal)
-    book: AddressBook = field(default_factory=AddressBook)
+    journal: PoolJournal = field(default_factory=NullJournal)
+    address_book: AddressBook = field(default_factory=AddressBook)
     """The addresses of other nodes, which the transport reads to dial them."""
-    records: RecordKeeper = field(default_factory=NoRecordKeeper)
-    on_settings: Callable[[ConsensusConfig], None] = _unheard
+    records: AddressRecordStore = field(default_factory=NullAddressRecordStore)
+    on_settings: Callable[[ConsensusConfig], None] = _noop
     """Called with the new consensus settings when a change that the validators voted
     for takes effect.
     """
-    on_wasted: Callable[[Address, int], None] = _unheard
+    on_wasted: Callable[[Address, int], None] = _noop
     """Called after transactions from a peer were refused. The arguments are the peer's
     address and the number of refused transactions.
     """
 
 
 @dataclass(slots=True)
-class Context:
+class DriverContext:
     """The state that the components of the node's main loop share. It may be used only
     on the event loop's thread.
     """
@@ -458,11 +463,11 @@ class Context:
     tasks: DriverTasks
     head: FinalBlock
     """The newest final block."""
-    post: Callable[[Event], None] = _unheard
+    post_event: Callable[[Event], None] = _noop
     """Sends an event to the consensus engine. The default does nothing, and is replaced
     once the engine has been created.
     """
-    bodies: Bodies = field(default_factory=Bodies)
+    bodies: BodyCache = field(default_factory=BodyCache)
     recent_coinbases: deque[Address] = field(
         default_factory=lambda: deque(maxlen=RECENT_COINBASES)
     )
@@ -470,15 +475,15 @@ class Context:
     """Publishes every block that becomes final."""
     admitted: Topic[tuple[Hash32, ...]] = field(default_factory=Topic)
     """Publishes the hashes of transactions that enter the pool."""
-    dropped: Topic[Dropped] = field(default_factory=Topic)
+    dropped: Topic[DroppedTransaction] = field(default_factory=Topic)
     """Publishes transactions that leave the pool without being included."""
     dropped_counts: Counter[DropReason] = field(default_factory=Counter)
-    measures: Measures = field(default_factory=Measures)
+    measures: DriverMetrics = field(default_factory=DriverMetrics)
     head_since_ms: int = 0
     has_new_block: bool = False
     """Whether a block became final since this node started."""
     disk_full: bool = False
-    unadmitted: Callable[[], int] = _none_wait
+    queued_transaction_count: Callable[[], int] = _no_queued_transactions
     """Returns the number of transactions that have arrived but are not in the pool yet.
     The default is replaced once the `TransactionIntake` queue has been created.
     """
@@ -487,11 +492,11 @@ class Context:
     log of signed messages. Such a signature means that another host uses the key, or
     that the log is outdated.
     """
-    executor_lane: ExecutorLane = field(init=False)
-    participation: Participation = field(init=False)
+    executor_lock: ExecutorLock = field(init=False)
+    participation: ParticipationTracker = field(init=False)
     domain: SigningDomain = field(init=False)
     """The chain id and genesis hash to which signatures are bound."""
-    schedule: Schedule = field(init=False)
+    schedule: SettingsSchedule = field(init=False)
     """The changes to the consensus settings that the validators have voted for, as
     recorded in the state of the newest block.
     """
@@ -501,41 +506,41 @@ class Context:
     """The rules for validating the next block's header."""
 
     def __post_init__(self) -> None:
-        self.executor_lane = ExecutorLane(self.ports.lanes)
-        self.participation = Participation(self.ports.clock.monotonic_ms)
+        self.executor_lock = ExecutorLock(self.ports.workers)
+        self.participation = ParticipationTracker(self.ports.clock.monotonic_ms)
         self.domain = SigningDomain(self.genesis.chain_id, self.genesis.digest)
-        self.schedule = Schedule(self.genesis.consensus)
+        self.schedule = SettingsSchedule(self.genesis.consensus)
         self.consensus = self.genesis.consensus
         self.rules = self.consensus.header_rules
 
-    def alarm(self, on_due: Callable[[], None]) -> Alarm:
+    def create_timer(self, on_due: Callable[[], None]) -> Timer:
         """Create a timer that is disabled when the driver stops."""
-        return self.tasks.alarm(self.ports.clock, on_due)
+        return self.tasks.create_timer(self.ports.clock, on_due)
 
     def read_schedule(self) -> None:
         """Read the scheduled changes to the consensus settings from the state of the
         newest block.
         """
         view = self.ports.executor.view(self.head.header.digest)
-        self.schedule = Schedule(self.genesis.consensus, read_changes(view))
+        self.schedule = SettingsSchedule(self.genesis.consensus, read_changes(view))
 
     def apply_schedule(self) -> None:
         """Switch to the consensus settings that are scheduled for the next block.
 
         Raises ReleaseTooOld if this release cannot run with those settings.
         """
-        consensus = self.schedule.at(self.height + 1)
+        consensus = self.schedule.settings_at(self.height + 1)
         if consensus == self.consensus:
             return
         executor = self.ports.executor
         if consensus.rules.fork > executor.newest_fork:
-            what = f"this node's {executor.name} executor"
-            raise ReleaseTooOld.to_run(consensus.fork_schedule[0], what)
+            label = f"this node's {executor.name} executor"
+            raise ReleaseTooOld.for_fork(consensus.fork_schedule[0], label)
         log.info("settings from block %d on: %s", self.height + 1, consensus)
         self.consensus, self.rules = consensus, consensus.header_rules
         self.ports.on_settings(consensus)
-        most = min(consensus.gas_limit, consensus.rules.max_gas)
-        self.note_dropped(self.pool.set_gas_limit(most))
+        max_tx_gas = min(consensus.gas_limit, consensus.rules.max_gas)
+        self.record_dropped(self.pool.set_gas_limit(max_tx_gas))
 
     @property
     def now_ms(self) -> int:
@@ -577,14 +582,14 @@ class Context:
         """Return the base fee of the block after the head."""
         return self.rules.base_fee_after(self.head.header)
 
-    def gas_of(self, transactions: Sequence[Hash32]) -> float:
+    def total_gas_limit(self, transactions: Sequence[Hash32]) -> float:
         """Return the sum of the gas limits of the transactions with these hashes.
 
         Callers use the sum to recognize small blocks. Return infinity if a transaction
         is not in the pool. Also return infinity if the transaction count alone implies
-        at least SMALL_GAS.
+        at least SMALL_BLOCK_GAS.
         """
-        if len(transactions) * TRANSFER_GAS >= SMALL_GAS:
+        if len(transactions) * TRANSFER_GAS >= SMALL_BLOCK_GAS:
             return math.inf
         entries = map(self.pool.get, transactions)
         return sum(entry.info.gas_limit if entry else math.inf for entry in entries)
@@ -594,22 +599,25 @@ class Context:
         block is checked on the executor's thread.
         """
         work = partial(validate_body, block, encoded, root_of=list_root)
-        raws = block.transactions
-        if len(raws) <= INLINE_BODY_ITEMS and sum(map(len, raws)) <= INLINE_BODY_BYTES:
+        raw_txs = block.transactions
+        if (
+            len(raw_txs) <= INLINE_BODY_ITEMS
+            and sum(map(len, raw_txs)) <= INLINE_BODY_BYTES
+        ):
             work()
         else:
-            await self.ports.lanes.executor(work)
+            await self.ports.workers.executor(work)
 
     @property
-    def has_executable(self) -> bool:
+    def has_executable_transaction(self) -> bool:
         """Return whether the pool has a transaction for the next block."""
         return self.pool.has_executable(self.next_base_fee)
 
-    def note_dropped(self, dropped: Sequence[Dropped]) -> None:
+    def record_dropped(self, dropped: Sequence[DroppedTransaction]) -> None:
         """Count, log and publish the transactions that the pool has dropped, and remove
         them from the on-disk journal of pending transactions.
         """
-        self.ports.journal.forget([item.hash for item in dropped])
+        self.ports.journal.remove([item.hash for item in dropped])
         for item in dropped:
             self.dropped_counts[item.reason] += 1
             level = logging.DEBUG
@@ -619,7 +627,7 @@ class Context:
             log.log(level, "0x%s left the pool: %s; %s", digest, reason, detail)
             self.dropped.publish_soon(item)
 
-    async def write(self, work: Callable[[], None]) -> None:
+    async def write_durably(self, work: Callable[[], None]) -> None:
         """Run `work`, a durable write, on the disk thread. If the disk is full, wait
         and retry.
 
@@ -629,7 +637,7 @@ class Context:
         while True:
             began_s = loop.time()
             try:
-                await self.ports.lanes.disk(work)
+                await self.ports.workers.disk(work)
             except DiskFull as error:
                 if not self.disk_full:
                     log.error(

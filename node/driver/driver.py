@@ -11,8 +11,8 @@ import logging
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from chandlery.node.chain.block import HeaderRules, bits_of
-from chandlery.node.chain.changes import Change
+from chandlery.node.chain.block import HeaderRules, bloom_mask
+from chandlery.node.chain.changes import SettingsChange
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT, read_candidates
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis
 from chandlery.node.consensus.effects import (
@@ -27,9 +27,9 @@ from chandlery.node.consensus.effects import (
 from chandlery.node.consensus.engine import Engine, EngineStatus
 from chandlery.node.consensus.timers import EngineConfig
 from chandlery.node.driver.accounts import AccountRefresher
-from chandlery.node.driver.commits import Commits
+from chandlery.node.driver.commits import BlockCommitter
 from chandlery.node.driver.context import (
-    Context,
+    DriverContext,
     DriverPorts,
     DriverSettings,
     DriverTasks,
@@ -37,11 +37,11 @@ from chandlery.node.driver.context import (
 from chandlery.node.driver.fetching import BodyFetcher
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.loop import EngineLoop
-from chandlery.node.driver.pacing import Pacing
+from chandlery.node.driver.pacing import BlockPacer
 from chandlery.node.driver.participation import SigningReport
-from chandlery.node.driver.peers import Peers
+from chandlery.node.driver.peers import PeerDispatcher
 from chandlery.node.driver.ports import PeerInfo
-from chandlery.node.driver.proposals import Proposals
+from chandlery.node.driver.proposals import ProposalHandler
 from chandlery.node.driver.recovery import recover
 from chandlery.node.driver.transactions import GossipRunner, TransactionIntake
 from chandlery.node.gossip.gossip import Gossip
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-CONTRACT_BITS = bits_of(VALIDATOR_CONTRACT)
+MEMBERSHIP_VOTE_BLOOM_BITS = bloom_mask(VALIDATOR_CONTRACT)
 """The bits that are set in a block's logs bloom when the block contains a vote to add
 or remove a validator.
 """
@@ -106,7 +106,7 @@ class DriverStatus:
     """
     consensus: ConsensusConfig
     """The consensus settings that apply to the next block."""
-    next_change: Change | None
+    next_change: SettingsChange | None
     """The next scheduled change to the consensus settings, if any."""
     foreign_signature_age_ms: int | None
     """Milliseconds since this node last saw a signature by its own key that is not in
@@ -161,42 +161,46 @@ class Driver:
     ) -> None:
         self._ended: asyncio.Future[None] | None = None
         self._evidence_count = 0
-        self._context = context = Context(
+        self._context = context = DriverContext(
             genesis=genesis,
             ports=ports,
             settings=settings or DriverSettings(),
             pool=pool,
             tasks=DriverTasks(self._fail),
-            head=FinalBlock.of_genesis(genesis),
+            head=FinalBlock.from_genesis(genesis),
         )
-        spreading = GossipRunner(context, gossip)
-        self.pacing = pacing = Pacing(context, spreading.hurry)
-        self._fetching = fetching = BodyFetcher(context)
-        self._proposals = Proposals(context, fetching)
-        self._accounts = AccountRefresher(context, pacing.on_admitted)
-        self._commits = commits = Commits(context, pacing, self._on_head)
-        self._admission = admission = TransactionIntake(
-            context, spreading, fetching, pacing
+        gossip_runner = GossipRunner(context, gossip)
+        self.pacing = pacing = BlockPacer(context, gossip_runner.flush_now)
+        self._body_fetcher = fetching = BodyFetcher(context)
+        self._proposals = ProposalHandler(context, fetching)
+        self._account_refresher = AccountRefresher(context, pacing.on_admitted)
+        self._committer = commits = BlockCommitter(context, pacing, self._on_head)
+        self._intake = admission = TransactionIntake(
+            context, gossip_runner, fetching, pacing
         )
-        self.inbox = Peers(
+        self.inbox = PeerDispatcher(
             context,
-            spreading=spreading,
+            spreading=gossip_runner,
             admission=admission,
             fetching=fetching,
             commits=commits,
-            on_confirmed=self._begin,
+            on_confirmed=self._start_consensus,
             refuse=self._fail,
         )
         """The callbacks through which the network layer delivers peers' messages and
         connection changes (`node.driver.ports.Inbox`).
         """
         self._loop = self._make_loop()
-        context.post = self._loop.post
-        context.unadmitted = admission.unadmitted
+        context.post_event = self._loop.post
+        context.queued_transaction_count = admission.queued_count
         self.submit = admission.submit
         self.heads, self.admitted = context.heads, context.admitted
         self.dropped = context.dropped
-        self.store, self.executor, self.book = ports.store, ports.executor, ports.book
+        self.store, self.executor, self.address_book = (
+            ports.store,
+            ports.executor,
+            ports.address_book,
+        )
         self.pool, self.measures = pool, context.measures
 
     @property
@@ -223,33 +227,37 @@ class Driver:
         context, ports = self._context, self._context.ports
         self._ended = asyncio.get_running_loop().create_future()
         genesis = context.genesis
-        context.head = await recover(genesis, ports.store, ports.executor, ports.lanes)
+        context.head = await recover(
+            genesis, ports.store, ports.executor, ports.workers
+        )
         context.read_schedule()
         context.apply_schedule()
         context.head_since_ms = context.now_ms
         self._evidence_count = sum(1 for _ in ports.store.evidence())
         height = context.height
-        kept = context.recent_coinbases.maxlen or 1
-        for number in range(max(1, height - kept + 1), height + 1):
+        history_length = context.recent_coinbases.maxlen or 1
+        for number in range(max(1, height - history_length + 1), height + 1):
             header = ports.store.header_at(number)
             if header is not None:
                 context.recent_coinbases.append(header.coinbase)
-        context.participation.note_seals(ports.store, context.domain, ports.verifier)
+        context.participation.record_stored_seals(
+            ports.store, context.domain, ports.verifier
+        )
         context.participation.resume(
             context.head, context.recent_coinbases, context.is_validator
         )
-        self._admit()
+        self._update_allowed_peers()
         # Restore the transaction pool before JSON-RPC starts. Otherwise a client that
         # asks for its pending nonce would get one that it has already used.
-        await self._admission.restore(ports.journal.load())
-        self.inbox.catching_up.resume()
+        await self._intake.restore(ports.journal.load())
+        self.inbox.sync_runner.resume()
 
     async def run(self) -> None:
         """Run the node until `stop` is called. A fatal error is raised instead."""
         assert self._ended is not None, "start() comes first"
         self._context.tasks.spawn(self._loop.run())
         self.inbox.start()
-        self._begin()
+        self._start_consensus()
         try:
             await self._ended
         finally:
@@ -262,12 +270,12 @@ class Driver:
 
     def status(self) -> DriverStatus:
         """Return the current status of this node."""
-        context, sync = self._context, self.inbox.catching_up
+        context, sync = self._context, self.inbox.sync_runner
         executable, gapped = context.pool.counts
-        own, safety = context.ports.signer.address, context.ports.safety.load()
+        own_address, safety = context.ports.signer.address, context.ports.safety.load()
         foreign_ms = context.foreign_signature_ms
         peers = tuple(
-            replace(peer, oldest=sync.machine.oldest_of(peer.address))
+            replace(peer, oldest=sync.state_machine.oldest_height(peer.address))
             for peer in context.ports.network.peers()
         )
         return DriverStatus(
@@ -292,11 +300,14 @@ class Driver:
             evidence=self._evidence_count,
             is_at_head=sync.is_at_head(),
             has_new_block=context.has_new_block,
-            lost_logs=self.inbox.lost_logs.lost,
-            participation=context.participation.report(own, context.head, peers),
+            lost_logs=self.inbox.lost_logs.lost_log_validators,
+            participation=context.participation.report(
+                own_address, context.head, peers
+            ),
             consensus=context.consensus,
-            next_change=context.schedule.after(context.height + 1),
-            was_validator=own in context.genesis.validators or bool(safety.records),
+            next_change=context.schedule.next_change_after(context.height + 1),
+            was_validator=own_address in context.genesis.validators
+            or bool(safety.records),
             foreign_signature_age_ms=(
                 None if foreign_ms is None else context.now_ms - foreign_ms
             ),
@@ -304,55 +315,63 @@ class Driver:
 
     def _make_loop(self) -> EngineLoop:
         context = self._context
-        own = context.ports.signer.address
+        own_address = context.ports.signer.address
         consensus = context.genesis.consensus
         safety = context.ports.safety.load()
-        self._engine = Engine(EngineConfig.following_need(own, consensus), safety)
+        self._engine = Engine(
+            EngineConfig.for_on_demand_blocks(own_address, consensus), safety
+        )
         handlers: dict[type[Effect], Callable[[Any], None]] = {
             BuildBlock: self._proposals.on_build,
             ValidateBlock: self._on_validate,
             ObtainBlock: self._proposals.on_obtain,
-            CommitBlock: self._commits.on_commit,
+            CommitBlock: self._committer.on_commit,
             RecordEvidence: self._on_evidence,
-            SendTo: self._fetching.on_send,
+            SendTo: self._body_fetcher.on_send,
         }
-        note, announce = self.inbox.own.note, self.inbox.spreading.on_vote
+        note, announce = (
+            self.inbox.own_signatures.record_signed,
+            self.inbox.gossip.on_vote,
+        )
         return EngineLoop(self._engine, context, handlers, note, announce)
 
-    def _begin(self) -> None:
+    def _start_consensus(self) -> None:
         """Check this validator's log of signed messages against the chain, and start
         consensus. Do nothing while the startup check still waits for peers or blocks.
         """
-        if self._commits.begun or self.inbox.own.is_confirmed:
-            self.inbox.own.check_chain()
-            self._commits.begin()
+        if self._committer.has_started or self.inbox.own_signatures.is_confirmed:
+            self.inbox.own_signatures.check_chain()
+            self._committer.start_consensus()
 
     def _on_validate(self, effect: ValidateBlock) -> None:
         self.pacing.on_proposed(effect.height)
         self._proposals.on_validate(effect)
 
     def _on_head(self, has_new_validators: bool) -> None:
-        self._fetching.on_head()
-        self.inbox.catching_up.resume()
+        self._body_fetcher.on_head()
+        self.inbox.sync_runner.resume()
         bloom = int.from_bytes(self.head.header.logs_bloom, "big")
-        if has_new_validators or bloom & CONTRACT_BITS == CONTRACT_BITS:
-            self._admit()
+        if (
+            has_new_validators
+            or bloom & MEMBERSHIP_VOTE_BLOOM_BITS == MEMBERSHIP_VOTE_BLOOM_BITS
+        ):
+            self._update_allowed_peers()
         if has_new_validators:
             self.inbox.routes.on_changed()
-        self.inbox.spreading.on_head()
-        self._accounts.on_head()
-        self._begin()
+        self.inbox.gossip.on_head()
+        self._account_refresher.on_head()
+        self._start_consensus()
 
-    def _admit(self) -> None:
+    def _update_allowed_peers(self) -> None:
         """Allow the current validators, and the candidates for becoming validators, to
         connect to this node. A candidate must download the chain before it can sign.
         """
         head = self._context.head
         view = self.executor.view(head.header.digest)
-        found = read_candidates(lambda slot: view.slot(VALIDATOR_CONTRACT, slot))
-        members = (*head.validators.addresses, *found)
-        self._context.ports.book.set_members(members)
-        self._context.ports.network.admit(members)
+        candidates = read_candidates(lambda slot: view.slot(VALIDATOR_CONTRACT, slot))
+        members = (*head.validators.addresses, *candidates)
+        self._context.ports.address_book.set_members(members)
+        self._context.ports.network.set_allowed_validators(members)
 
     def _on_evidence(self, effect: RecordEvidence) -> None:
         store, evidence = self._context.ports.store, effect.evidence
@@ -360,7 +379,7 @@ class Driver:
         self._context.measures.evidence[evidence.first.payload.code.name.lower()] += 1
         self._evidence_count += 1
         log.error("validator 0x%s signed two different payloads", author)
-        work = self._context.write(lambda: store.put_evidence(evidence))
+        work = self._context.write_durably(lambda: store.put_evidence(evidence))
         self._context.tasks.spawn(work)
 
     def fail(self, error: BaseException) -> None:
@@ -376,7 +395,12 @@ class Driver:
         await self._context.tasks.close()
         # Wait until each worker thread has finished its queued work. That work cannot
         # be cancelled, and the caller is about to close the files that the work uses.
-        lanes = self._context.ports.lanes
-        for lane in (lanes.executor, lanes.disk, lanes.admission, lanes.background):
-            await lane(lambda: None)
-        self._admission.close()
+        workers = self._context.ports.workers
+        for worker in (
+            workers.executor,
+            workers.disk,
+            workers.admission,
+            workers.background,
+        ):
+            await worker(lambda: None)
+        self._intake.close()

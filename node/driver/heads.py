@@ -45,7 +45,7 @@ class FinalBlock(BlockAndReceipts):
     """The encoded commit certificate, which is empty for the genesis block."""
 
     @classmethod
-    def of_genesis(cls, genesis: Genesis) -> "FinalBlock":
+    def from_genesis(cls, genesis: Genesis) -> "FinalBlock":
         """Return the genesis block."""
         return cls(Block(genesis.header, ()), (), genesis.validators)
 
@@ -56,23 +56,23 @@ class Topic(Generic[T]):
     """
 
     def __init__(self) -> None:
-        self._calls: dict[object, Callable[[T], None]] = {}
+        self._subscribers: dict[object, Callable[[T], None]] = {}
 
     def subscribe(self, call: Callable[[T], None]) -> Callable[[], None]:
         """Subscribe a callback, and return an idempotent function to unsubscribe."""
         key = object()
-        self._calls[key] = call
+        self._subscribers[key] = call
 
-        def stop() -> None:
-            self._calls.pop(key, None)
+        def unsubscribe() -> None:
+            self._subscribers.pop(key, None)
 
-        return stop
+        return unsubscribe
 
     def publish(self, news: T) -> None:
         """Call every current subscriber, in the order of subscription. If one raises,
         the others are still called, and the error is raised afterwards."""
         errors: list[Exception] = []
-        for call in list(self._calls.values()):
+        for call in list(self._subscribers.values()):
             try:
                 call(news)
             except Exception as error:
@@ -86,5 +86,5 @@ class Topic(Generic[T]):
         """Call the subscribers in the next event loop iteration, so that they do not
         delay the consensus work in the current iteration.
         """
-        if self._calls:
+        if self._subscribers:
             asyncio.get_running_loop().call_soon(self.publish, news)

@@ -4,26 +4,26 @@ from collections import Counter
 from collections.abc import Sequence
 
 from chandlery.node.consensus.events import RoutesChanged
-from chandlery.node.driver.context import Context
+from chandlery.node.driver.context import DriverContext
 from chandlery.node.driver.ports import PeerInfo
 from chandlery.node.gossip.gossip import Gossip
-from chandlery.node.gossip.messages import RECORDS_SINCE, NodeRecords, Unlinked
+from chandlery.node.gossip.messages import RECORDS_WIRE_VERSION, NodeRecords, Unlinked
 from chandlery.node.gossip.records import (
-    RENEW_MS,
+    RENEW_INTERVAL_MS,
     NodeRecord,
     RecordKind,
-    ip_of,
-    is_location,
-    is_near,
+    canonical_ip,
+    is_local_host,
+    is_valid_location,
     sign_record,
 )
 from chandlery.node.primitives.types import Address
 
-MIN_WITNESSES = 2
+MIN_ADDRESS_WITNESSES = 2
 """Number of peers that must agree on this node's IP address before this node announces
 that address. Only validators and validator candidates count.
 """
-CORRECTION_MS = 5_000
+CORRECTION_DELAY_MS = 5_000
 """Minimum delay before this node corrects its last announcement of its network
 addresses.
 """
@@ -49,101 +49,111 @@ class PeerExchange:
     a non-member that connects to this node can add only its own record.
     """
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: DriverContext) -> None:
         self._context = context
-        self._book = context.ports.book
-        self._own = context.ports.signer.address
-        self._seen_as: dict[Address, str] = {}
+        self._address_book = context.ports.address_book
+        self._own_address = context.ports.signer.address
+        self._observed_ips: dict[Address, str] = {}
         """This node's IP address as last reported by each peer that is a validator or a
         validator candidate.
         """
-        self._renew_ms = 0
-        self._signed_ms: int | None = None
-        self._alarm = context.alarm(self._on_due)
+        self._renew_at_ms = 0
+        self._signed_at_ms: int | None = None
+        self._timer = context.create_timer(self._on_timer)
 
     def start(self) -> None:
         """Sign and announce this node's current addresses."""
-        self._on_due()
+        self._on_timer()
 
     def on_connected(self, peer: Address) -> None:
         """Send all known node address records to a newly connected peer."""
-        info = self._info(peer)
-        if info is not None and info.wire_version >= RECORDS_SINCE:
-            known = tuple(self._book.all(self._wall_ms))
-            seen_as = ip_of(info.endpoint) if info.inbound else ""
-            self._context.ports.network.send(peer, NodeRecords(seen_as, known))
+        info = self._peer_info(peer)
+        if info is not None and info.wire_version >= RECORDS_WIRE_VERSION:
+            records = tuple(self._address_book.all(self._wall_ms))
+            seen_as = canonical_ip(info.endpoint) if info.inbound else ""
+            self._context.ports.network.send(peer, NodeRecords(seen_as, records))
 
     def on_records(self, peer: Address, message: NodeRecords) -> None:
         """Store the node address records that a peer sent. A record is stored only if
         it is new and is signed by the node whose addresses it lists.
         """
-        ports, info = self._context.ports, self._info(peer)
+        ports, info = self._context.ports, self._peer_info(peer)
         if info is None:
             return
-        if message.seen_as and self._book.is_member(peer) and not info.inbound:
-            self._seen_as[peer] = message.seen_as
+        if message.seen_as and self._address_book.is_member(peer) and not info.inbound:
+            self._observed_ips[peer] = message.seen_as
         is_changed = False
         for record in message.records:
-            if not self._is_news(info, record):
+            if not self._is_acceptable_record(info, record):
                 continue
-            if not record.is_signed(self._context.domain, ports.verifier):
+            if not record.has_valid_signature(self._context.domain, ports.verifier):
                 ports.network.report(
                     peer, "it sent a node record with an invalid signature"
                 )
                 break
-            self._book.note(record, peer, self._context.now_ms)
+            self._address_book.add_record(record, peer, self._context.now_ms)
             is_changed = True
         if is_changed:
-            self._book.on_change()
-        if self._signed_ms is not None and not self._is_true():
-            self._renew_ms = min(self._renew_ms, self._signed_ms + CORRECTION_MS)
-        self._set_alarm()
+            self._address_book.on_change()
+        if self._signed_at_ms is not None and not self._is_announcement_current():
+            self._renew_at_ms = min(
+                self._renew_at_ms, self._signed_at_ms + CORRECTION_DELAY_MS
+            )
+        self._schedule_timer()
 
-    def _is_news(self, info: PeerInfo, record: NodeRecord) -> bool:
+    def _is_acceptable_record(self, info: PeerInfo, record: NodeRecord) -> bool:
         """Return whether a node address record is new and may be accepted from the peer
         that sent it.
         """
-        if not self._book.is_news(record, self._wall_ms):
+        if not self._address_book.should_store(record, self._wall_ms):
             return False
-        if record.is_near and not is_near(_host(info)):
+        if record.is_local_only and not is_local_host(_remote_host(info)):
             return False
-        about = record.address in (info.address, self._own)
-        chosen = not info.inbound or self._book.is_member(info.address)
-        return about or chosen or self._book.is_member(record.address)
+        is_about_link = record.address in (info.address, self._own_address)
+        is_trusted_link = not info.inbound or self._address_book.is_member(info.address)
+        return (
+            is_about_link
+            or is_trusted_link
+            or self._address_book.is_member(record.address)
+        )
 
-    def _on_due(self) -> None:
+    def _on_timer(self) -> None:
         context, now_ms = self._context, self._context.now_ms
-        if now_ms >= self._renew_ms:
-            self._renew()
-        due = self._book.due(now_ms)
+        if now_ms >= self._renew_at_ms:
+            self._renew_records()
+        due = self._address_book.pop_due_records(now_ms)
         for peer in context.ports.network.peers() if due else ():
-            news = tuple(record for record, source in due if source != peer.address)
-            if news and peer.wire_version >= RECORDS_SINCE:
-                context.ports.network.send(peer.address, NodeRecords("", news))
+            new_records = tuple(
+                record for record, source in due if source != peer.address
+            )
+            if new_records and peer.wire_version >= RECORDS_WIRE_VERSION:
+                context.ports.network.send(peer.address, NodeRecords("", new_records))
         if due:
             context.tasks.spawn(self._save())
-        self._set_alarm()
+        self._schedule_timer()
 
     async def _save(self) -> None:
-        ports, known = self._context.ports, self._book.all(self._wall_ms)
-        await ports.lanes.background(lambda: ports.records.save(known))
+        ports, records = self._context.ports, self._address_book.all(self._wall_ms)
+        await ports.workers.background(lambda: ports.records.save(records))
 
-    def _renew(self) -> None:
+    def _renew_records(self) -> None:
         """Sign fresh announcements of this node's peer endpoints and public JSON-RPC
         URL.
 
         An empty announcement is signed only to withdraw a previously announced address.
         """
         ports = self._context.ports
-        self._signed_ms = self._context.now_ms
-        self._renew_ms = self._signed_ms + RENEW_MS
-        for kind, location in self._says().items():
-            known = self._book.get(self._own, kind)
-            if location or (known is not None and known.location):
-                at_ms = self._book.next_ms(self._own, kind, self._wall_ms)
+        self._signed_at_ms = self._context.now_ms
+        self._renew_at_ms = self._signed_at_ms + RENEW_INTERVAL_MS
+        for kind, location in self._current_announcement().items():
+            own_record = self._address_book.get(self._own_address, kind)
+            if location or (own_record is not None and own_record.location):
+                at_ms = self._address_book.next_timestamp_ms(
+                    self._own_address, kind, self._wall_ms
+                )
                 domain = self._context.domain
                 record = sign_record(ports.signer, domain, kind, at_ms, location)
-                self._book.note(record, None, self._context.now_ms)
+                self._address_book.add_record(record, None, self._context.now_ms)
 
     def _endpoints(self) -> str:
         """Return the HOST:PORT endpoints that this node should announce.
@@ -153,61 +163,80 @@ class PeerExchange:
         """
         endpoint = self._context.settings.endpoint
         host, _, port = endpoint.rpartition(":")
-        members = [a for peer, a in self._seen_as.items() if self._book.is_member(peer)]
+        members = [
+            a
+            for peer, a in self._observed_ips.items()
+            if self._address_book.is_member(peer)
+        ]
         seen = Counter(members).most_common()
         if not endpoint and seen:
             # Try every report, so that a false one cannot withdraw the endpoint.
-            found = [self._context.settings.endpoint_at(ip) for ip, _ in seen]
-            return next(filter(None, found), "")
+            endpoints = [self._context.settings.endpoint_at(ip) for ip, _ in seen]
+            return next(filter(None, endpoints), "")
         # No endpoint is configured and no peer has reported this node's IP address, so
         # keep the endpoint that was announced before, if any.
         if not endpoint:
-            known = self._book.get(self._own, RecordKind.PEERS)
-            return known.location if known else ""
-        is_agreed = seen and seen[0][1] >= MIN_WITNESSES
-        address = seen[0][0] if is_agreed else self._added_to(endpoint, port)
-        if not host or is_near(host) or not address:
+            own_record = self._address_book.get(self._own_address, RecordKind.PEERS)
+            return own_record.location if own_record else ""
+        is_agreed = seen and seen[0][1] >= MIN_ADDRESS_WITNESSES
+        address = (
+            seen[0][0] if is_agreed else self._extra_announced_address(endpoint, port)
+        )
+        if not host or is_local_host(host) or not address:
             return endpoint
-        also = f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
-        both = f"{endpoint} {also}"
-        is_other = not is_near(address) and also not in endpoint.split()
-        return both if is_other and is_location(RecordKind.PEERS, both) else endpoint
+        extra_endpoint = (
+            f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+        )
+        combined = f"{endpoint} {extra_endpoint}"
+        is_other = not is_local_host(address) and extra_endpoint not in endpoint.split()
+        return (
+            combined
+            if is_other and is_valid_location(RecordKind.PEERS, combined)
+            else endpoint
+        )
 
-    def _added_to(self, endpoint: str, port: str) -> str:
+    def _extra_announced_address(self, endpoint: str, port: str) -> str:
         """Return the extra IP address that this node last announced beside the
         configured `endpoint`, or "".
 
         The extra address was learned from peers. It is reused after a restart, when too
         few peers may be connected to confirm it.
         """
-        known = self._book.get(self._own, RecordKind.PEERS)
-        before, _, added = (known.location if known else "").rpartition(" ")
+        own_record = self._address_book.get(self._own_address, RecordKind.PEERS)
+        before, _, added = (own_record.location if own_record else "").rpartition(" ")
         host, _, its_port = added.rpartition(":")
-        return ip_of(host.strip("[]")) if (before, its_port) == (endpoint, port) else ""
+        return (
+            canonical_ip(host.strip("[]"))
+            if (before, its_port) == (endpoint, port)
+            else ""
+        )
 
-    def _says(self) -> dict[RecordKind, str]:
+    def _current_announcement(self) -> dict[RecordKind, str]:
         """Return what this node should currently announce: its peer endpoints and its
         public JSON-RPC URL, keyed by record kind.
         """
         url = self._context.settings.public_url
         return {RecordKind.PEERS: self._endpoints(), RecordKind.PUBLIC: url}
 
-    def _is_true(self) -> bool:
+    def _is_announcement_current(self) -> bool:
         """Return whether this node's latest signed address records still match its
         current addresses.
         """
-        known = {kind: self._book.get(self._own, kind) for kind in RecordKind}
-        said = {
-            kind: record.location if record else "" for kind, record in known.items()
+        own_records = {
+            kind: self._address_book.get(self._own_address, kind) for kind in RecordKind
         }
-        return said == self._says()
+        locations = {
+            kind: record.location if record else ""
+            for kind, record in own_records.items()
+        }
+        return locations == self._current_announcement()
 
-    def _set_alarm(self) -> None:
-        due_ms = self._book.deadline_ms()
-        renew_ms = self._renew_ms
-        self._alarm.set(renew_ms if due_ms is None else min(renew_ms, due_ms))
+    def _schedule_timer(self) -> None:
+        due_ms = self._address_book.deadline_ms()
+        renew_ms = self._renew_at_ms
+        self._timer.set(renew_ms if due_ms is None else min(renew_ms, due_ms))
 
-    def _info(self, peer: Address) -> PeerInfo | None:
+    def _peer_info(self, peer: Address) -> PeerInfo | None:
         peers = self._context.ports.network.peers()
         return next((info for info in peers if info.address == peer), None)
 
@@ -216,18 +245,18 @@ class PeerExchange:
         return self._context.ports.clock.wall_s() * 1_000
 
 
-def _host(info: PeerInfo) -> str:
+def _remote_host(info: PeerInfo) -> str:
     """Return the remote host of a peer's connection."""
     return info.endpoint if info.inbound else info.endpoint.rpartition(":")[0]
 
 
-REPEAT_MS = 2_000
+UNLINKED_REPORT_INTERVAL_MS = 2_000
 """Interval at which a validator repeats its report of missing connections to other
 validators.
 """
 
 
-class Routes:
+class RelayRoutes:
     """Decides which messages this node relays between peers that have no direct
     connection.
 
@@ -250,23 +279,23 @@ class Routes:
     messages.
     """
 
-    def __init__(self, context: Context, gossip: Gossip) -> None:
+    def __init__(self, context: DriverContext, gossip: Gossip) -> None:
         self._context = context
         self._gossip = gossip
-        self._told: tuple[Address, ...] = ()
+        self._reported_unlinked: tuple[Address, ...] = ()
         self._unlinked: dict[Address, tuple[Address, ...]] = {}
         """Maps each peer to the validators that it cannot reach directly, according to
         its latest report.
         """
         self._routes: dict[Address, tuple[Address, ...]] = {}
-        self._alarm = context.alarm(self.tell)
+        self._timer = context.create_timer(self.report_unlinked)
 
     def on_connected(self, peer: Address) -> None:
         """Tell a newly connected validator which validators this node is not connected
         to, and update the relay routes.
         """
-        if self._told and peer in self._context.head.validators:
-            self._context.ports.network.send(peer, Unlinked(self._told))
+        if self._reported_unlinked and peer in self._context.head.validators:
+            self._context.ports.network.send(peer, Unlinked(self._reported_unlinked))
         self.on_changed()
 
     def on_disconnected(self, peer: Address) -> None:
@@ -279,55 +308,55 @@ class Routes:
         validators.
         """
         self._unlinked[peer] = message.validators
-        self._update()
+        self._update_routes()
 
     def on_changed(self) -> None:
         """Handle a change in this node's connections or in the validator set. Update
         the relay routes, and schedule a report of the missing connections.
         """
-        self._update()
+        self._update_routes()
         grace_ms = self._context.settings.link_grace_ms
-        self._alarm.set(self._context.now_ms + grace_ms)
+        self._timer.set(self._context.now_ms + grace_ms)
 
-    def tell(self) -> None:
+    def report_unlinked(self) -> None:
         """Tell the connected validators which validators this node is not connected to.
 
         Non-validators do not receive the report, because there may be hundreds of them.
         """
         linked = self._linked_validators()
-        own = self._context.ports.signer.address
+        own_address = self._context.ports.signer.address
         validators = self._context.head.validators
         missing = tuple(
             validator
             for validator in validators.addresses
-            if validator != own and validator not in linked
+            if validator != own_address and validator not in linked
         )
-        if (missing or self._told) and self._context.is_validator:
-            self._told = missing
+        if (missing or self._reported_unlinked) and self._context.is_validator:
+            self._reported_unlinked = missing
             for peer in linked:
                 self._context.ports.network.send(peer, Unlinked(missing))
         if missing:  # The report is repeated in case it was lost.
-            self._alarm.set(self._context.now_ms + REPEAT_MS)
+            self._timer.set(self._context.now_ms + UNLINKED_REPORT_INTERVAL_MS)
 
-    def _update(self) -> None:
+    def _update_routes(self) -> None:
         """Recompute which peers need messages relayed to them, and from which authors.
         Only validators relay consensus messages.
         """
-        own = self._context.ports.signer.address
+        own_address = self._context.ports.signer.address
         linked = self._linked_validators() if self._context.is_validator else []
         routes = dict[Address, tuple[Address, ...]]()
         for author in self._context.head.validators.addresses:
             peers = [p for p in linked if author in self._unlinked.get(p, ())]
-            if author != own and any(peer != author for peer in peers):
+            if author != own_address and any(peer != author for peer in peers):
                 routes[author] = tuple(peer for peer in peers if peer != author)
         is_validator = self._context.is_validator
-        self._gossip.routes = routes if is_validator else self._upwards()
+        self._gossip.routes = routes if is_validator else self._upstream_routes()
         if routes != self._routes:
             self._routes = routes
             now_ms = self._context.now_ms
-            self._context.post(RoutesChanged(now_ms, tuple(routes.items())))
+            self._context.post_event(RoutesChanged(now_ms, tuple(routes.items())))
 
-    def _upwards(self) -> dict[Address, Sequence[Address]]:
+    def _upstream_routes(self) -> dict[Address, Sequence[Address]]:
         """Return the routes along which a non-validator forwards transactions. Each
         inbound peer is mapped to all outbound peers.
         """

@@ -6,7 +6,8 @@ then the log of signed messages, with one fsync. Only then is anything signed or
 The node's own messages are processed before other events.
 
 While the disk is full, the loop waits and signs nothing, but the node still serves
-reads. Peers' messages beyond MAX_QUEUED are dropped, and the peers resend them later.
+reads. Peers' messages beyond MAX_QUEUED_EVENTS are dropped, and the peers resend them
+later.
 """
 
 import asyncio
@@ -42,11 +43,11 @@ from chandlery.node.consensus.messages import (
     ProposalMessage,
 )
 from chandlery.node.consensus.safety import SafetyRecord
-from chandlery.node.driver.context import Alarm, Context, reference_of
-from chandlery.node.driver.measures import entry_of
+from chandlery.node.driver.context import DriverContext, Timer, block_reference
+from chandlery.node.driver.measures import to_log_entry
 from chandlery.node.primitives.types import Address, Hash32
 
-MAX_QUEUED = 10_000
+MAX_QUEUED_EVENTS = 10_000
 MAX_QUEUED_HASHES = 250_000
 """Maximum number of transaction hashes in all queued PROPOSALs, which take most of the
 queue's memory.
@@ -55,10 +56,10 @@ RESERVED_MESSAGES = 8
 """Number of messages, including one PROPOSAL, that each validator may queue beyond
 these limits. A peer that fills the queue therefore cannot silence the others.
 """
-PERSISTED = (PersistSafetyRecord, PersistBody, ForbidSigning)
+PERSISTENT_EFFECTS = (PersistSafetyRecord, PersistBody, ForbidSigning)
 
 
-class Steps(Protocol):
+class SteppableEngine(Protocol):
     """The part of the engine that the loop uses."""
 
     def step(self, event: Event) -> list[Effect]: ...
@@ -80,8 +81,8 @@ class EngineLoop:
 
     def __init__(
         self,
-        engine: Steps,
-        context: Context,
+        engine: SteppableEngine,
+        context: DriverContext,
         handlers: Mapping[type[Effect], Callable[[Any], None]],
         on_records: Callable[[Sequence[SafetyRecord]], None],
         before_send: Callable[[], None] = lambda: None,
@@ -107,8 +108,8 @@ class EngineLoop:
         self._reserved: dict[Address, list[type[Message]]] = {}
         self._waiter: asyncio.Future[list[Effect]] | None = None
         self._now_s: Callable[[], float]
-        self._timers: dict[TimerKind, Alarm] = {}
-        self._due: dict[TimerKind, SetTimer] = {}
+        self._timers: dict[TimerKind, Timer] = {}
+        self._timer_effects: dict[TimerKind, SetTimer] = {}
         self.dropped_events = 0
 
     def post(self, event: Event) -> None:
@@ -118,36 +119,36 @@ class EngineLoop:
         Messages from peers are dropped if too many are queued.
         """
         if self._waiter is not None and not self._waiter.done():
-            self._step_first(event, self._waiter)
+            self._step_inline(event, self._waiter)
         elif (
             not isinstance(event, MessageReceived)
-            or self._has_room(event.message)
-            or self._has_reserve(event)
+            or self._reserve_queue_space(event.message)
+            or self._claim_reserved_slot(event)
         ):
             self._events.append(event)
         else:
             self.dropped_events += 1
 
-    def _has_room(self, message: Message) -> bool:
+    def _reserve_queue_space(self, message: Message) -> bool:
         """Reserve queue space for a peer's message, and return whether it fits."""
-        named = 0
+        message_count = 0
         if isinstance(message, ProposalMessage):
-            named = len(message.block.transaction_hashes)
-        hashes = self._queued_hashes + named
-        if len(self._events) >= MAX_QUEUED or hashes > MAX_QUEUED_HASHES:
+            message_count = len(message.block.transaction_hashes)
+        hashes = self._queued_hashes + message_count
+        if len(self._events) >= MAX_QUEUED_EVENTS or hashes > MAX_QUEUED_HASHES:
             return False
         self._queued_hashes = hashes
         return True
 
-    def _has_reserve(self, event: MessageReceived) -> bool:
+    def _claim_reserved_slot(self, event: MessageReceived) -> bool:
         """Take one of the sender's reserved places, and return whether it had one."""
         if event.peer is None or event.peer not in self._context.head.validators:
             return False
-        taken, kind = self._reserved.setdefault(event.peer, []), type(event.message)
-        is_second_proposal = kind is ProposalMessage and kind in taken
-        if is_second_proposal or len(taken) >= RESERVED_MESSAGES:
+        reserved, kind = self._reserved.setdefault(event.peer, []), type(event.message)
+        is_second_proposal = kind is ProposalMessage and kind in reserved
+        if is_second_proposal or len(reserved) >= RESERVED_MESSAGES:
             return False
-        taken.append(kind)
+        reserved.append(kind)
         return True
 
     async def run(self) -> None:
@@ -166,10 +167,10 @@ class EngineLoop:
             while effects:
                 effects = self._without_superseded(effects)
                 await self._persist(effects)
-                batch = self._perform(effects)
+                batch = self._perform_effects(effects)
                 effects = self._step_all(batch)
 
-    def _step_first(self, event: Event, waiter: asyncio.Future[list[Effect]]) -> None:
+    def _step_inline(self, event: Event, waiter: asyncio.Future[list[Effect]]) -> None:
         """Pass an event to the consensus engine directly in the caller's task. Most
         events require no action, so this usually avoids waking the `run` task.
         """
@@ -194,7 +195,7 @@ class EngineLoop:
         record = self._context.ports.on_event
         if record is not None:
             for item in (event, *effects):
-                record(entry_of(item))
+                record(to_log_entry(item))
         return effects
 
     def _without_superseded(self, effects: list[Effect]) -> list[Effect]:
@@ -211,7 +212,7 @@ class EngineLoop:
         ]
         if not superseded:
             return effects
-        return [e for e in effects if _height_of_vote(e) not in superseded]
+        return [e for e in effects if _vote_height(e) not in superseded]
 
     def _is_superseded(self, effect: PersistBody) -> bool:
         final = self._context.ports.store.header_at(effect.height)
@@ -221,13 +222,15 @@ class EngineLoop:
         """Write to disk the block bodies and log records that must be durable before
         this batch of messages is signed. Raises StorageFailed.
         """
-        effects = [e for e in effects if isinstance(e, PERSISTED)]
+        effects = [e for e in effects if isinstance(e, PERSISTENT_EFFECTS)]
         if not effects:
             return
         ports = self._context.ports
         records = [e.record for e in effects if isinstance(e, PersistSafetyRecord)]
-        wanted = [self._body(e) for e in effects if isinstance(e, PersistBody)]
-        bodies = [body for body in wanted if body is not None]
+        to_persist = [
+            self._body_to_persist(e) for e in effects if isinstance(e, PersistBody)
+        ]
+        bodies = [body for body in to_persist if body is not None]
         bans = [e.height for e in effects if isinstance(e, ForbidSigning)]
         if bans:
             self._context.foreign_signature_ms = self._context.now_ms
@@ -242,17 +245,17 @@ class EngineLoop:
         # disk. A write can reach the disk even if it reports an error.
         self._on_records(records)
 
-        def work() -> None:
+        def write_to_disk() -> None:
             for height, digest, block in bodies:
                 ports.store.put_body(height, digest, block)
             if bans:
-                ports.safety.forbid(max(bans))
+                ports.safety.forbid_signing(max(bans))
             if records:
                 ports.safety.append(records)
 
-        await self._context.write(work)
+        await self._context.write_durably(write_to_disk)
 
-    def _body(self, effect: PersistBody) -> tuple[int, Hash32, bytes] | None:
+    def _body_to_persist(self, effect: PersistBody) -> tuple[int, Hash32, bytes] | None:
         """Return (height, hash, encoded block) for a prepared block that must be
         stored, or None if block sync has meanwhile committed that block.
         """
@@ -268,28 +271,28 @@ class EngineLoop:
             )
         return effect.height, effect.digest, block
 
-    def _perform(self, effects: Sequence[Effect]) -> list[Event]:
+    def _perform_effects(self, effects: Sequence[Effect]) -> list[Event]:
         """Perform the actions that the consensus engine requested, in order. Return the
         messages that this node signed, as events to feed back to the engine.
         """
-        own: list[Event] = []
+        own_events: list[Event] = []
         for effect in effects:
             if isinstance(effect, SignAndBroadcast):
-                own.append(self._sign(effect.draft))
-            elif not isinstance(effect, PERSISTED):
+                own_events.append(self._sign(effect.draft))
+            elif not isinstance(effect, PERSISTENT_EFFECTS):
                 self._handlers[type(effect)](effect)
-        return own
+        return own_events
 
     def _sign(self, draft: Draft) -> MessageReceived:
         context = self._context
         if isinstance(draft, ProposalDraft):
-            draft = self._with_true_reference(draft)
+            draft = self._with_verified_hashes(draft)
         message = codec.sign_draft(draft, context.domain, context.ports.signer)
         self._before_send()
         context.ports.network.broadcast(message)
         return MessageReceived(context.now_ms, None, message)
 
-    def _with_true_reference(self, draft: ProposalDraft) -> ProposalDraft:
+    def _with_verified_hashes(self, draft: ProposalDraft) -> ProposalDraft:
         """Return the PROPOSAL with its transaction hashes taken from the locally
         executed block.
 
@@ -300,7 +303,7 @@ class EngineLoop:
         if body := self._context.bodies.get(digest):
             return replace(draft, block=body.reference)
         if prepared := self._context.ports.store.body(digest):
-            return replace(draft, block=reference_of(Block.decode(prepared)))
+            return replace(draft, block=block_reference(Block.decode(prepared)))
         return draft
 
     def _broadcast(self, effect: Broadcast) -> None:
@@ -318,29 +321,29 @@ class EngineLoop:
     def _set_timer(self, effect: SetTimer) -> None:
         kind = effect.kind
         if kind is TimerKind.ROUND:
-            measures, now_ms = self._context.measures, self._context.now_ms
-            measures.entered(effect.height, effect.round, now_ms)
+            metrics, now_ms = self._context.measures, self._context.now_ms
+            metrics.record_round_start(effect.height, effect.round, now_ms)
         if kind not in self._timers:
             clock = self._context.ports.clock
-            self._timers[kind] = Alarm(clock, lambda: self._on_due(kind))
-        self._due[kind] = effect
+            self._timers[kind] = Timer(clock, lambda: self._on_timer(kind))
+        self._timer_effects[kind] = effect
         self._timers[kind].set(effect.deadline_ms)
 
     def _cancel_timer(self, effect: CancelTimer) -> None:
         if effect.kind in self._timers:
             self._timers[effect.kind].set(None)
 
-    def _on_due(self, kind: TimerKind) -> None:
-        due = self._due[kind]
+    def _on_timer(self, kind: TimerKind) -> None:
+        due = self._timer_effects[kind]
         self.post(TimerFired(self._context.now_ms, kind, due.height, due.round))
 
     def close(self) -> None:
         """Disable all timers."""
-        for alarm in self._timers.values():
-            alarm.close()
+        for timer in self._timers.values():
+            timer.close()
 
 
-def _height_of_vote(effect: Effect) -> int | None:
+def _vote_height(effect: Effect) -> int | None:
     """Return the block height of an action that stores, logs or signs this node's vote
     or proposal. Return None for any other action.
     """

@@ -21,11 +21,26 @@ from chandlery.node.consensus.messages import (
 )
 from chandlery.node.primitives.types import Address
 
-BOUNDS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30)
+BUCKET_BOUNDS_S = (
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1,
+    2.5,
+    5,
+    10,
+    30,
+)
 """Upper bounds, in seconds, of the histogram buckets. Every histogram has one more
 bucket for larger values.
 """
-FIRST_ROUNDS = 4
+LABELLED_ROUNDS = 4
 """Number of rounds that have their own metric label; all later rounds share one."""
 
 
@@ -35,18 +50,22 @@ class Histogram:
     __slots__ = ("buckets", "sum_s")
 
     def __init__(self) -> None:
-        self.buckets = [0] * (len(BOUNDS_S) + 1)
+        self.buckets = [0] * (len(BUCKET_BOUNDS_S) + 1)
         self.sum_s = 0.0
 
     @property
     def bounds_s(self) -> tuple[float, ...]:
         """Return the upper bounds of all buckets except the last."""
-        return BOUNDS_S
+        return BUCKET_BOUNDS_S
 
     def observe(self, seconds: float) -> None:
         """Add a duration."""
-        is_least = seconds <= BOUNDS_S[0]  # Most durations fall into the first bucket.
-        self.buckets[0 if is_least else bisect_left(BOUNDS_S, seconds)] += 1
+        is_first_bucket = (
+            seconds <= BUCKET_BOUNDS_S[0]
+        )  # Most durations fall into the first bucket.
+        self.buckets[
+            0 if is_first_bucket else bisect_left(BUCKET_BOUNDS_S, seconds)
+        ] += 1
         self.sum_s += seconds
 
     @property
@@ -55,7 +74,7 @@ class Histogram:
         return sum(self.buckets)
 
 
-class Measures:
+class DriverMetrics:
     """The counters and histograms of the node's main loop, since the node started."""
 
     def __init__(self) -> None:
@@ -85,22 +104,22 @@ class Measures:
         self.step_s: defaultdict[str, Histogram] = defaultdict(Histogram)
         """The time that the consensus engine takes to process an event, by event type.
         """
-        self._place = (0, 0)
-        self._since_ms: int | None = None
+        self._height_and_round = (0, 0)
+        self._round_started_ms: int | None = None
 
-    def committed(self, round_: int) -> None:
+    def record_commit(self, round_: int) -> None:
         """Count a block that was committed in this round."""
-        label = str(round_) if round_ < FIRST_ROUNDS else f"{FIRST_ROUNDS}+"
+        label = str(round_) if round_ < LABELLED_ROUNDS else f"{LABELLED_ROUNDS}+"
         self.commit_rounds[label] += 1
 
-    def proposed(
+    def record_proposer(
         self, validators: ValidatorSet, parent_coinbase: Address, coinbase: Address
     ) -> None:
         """Count a final block for its proposer. Also count a missed turn for each
         validator that was ahead of that proposer in the rotation.
         """
         self.proposed_blocks[coinbase] += 1
-        for validator in validators.skipped(parent_coinbase, coinbase):
+        for validator in validators.skipped_proposers(parent_coinbase, coinbase):
             self.missed_blocks[validator] += 1
 
     def validator_counters(self, validators: ValidatorSet) -> dict[str, dict[str, int]]:
@@ -117,22 +136,22 @@ class Measures:
             )
         }
 
-    def entered(self, height: int, round_: int, now_ms: int) -> None:
+    def record_round_start(self, height: int, round_: int, now_ms: int) -> None:
         """Record that consensus is now at this height and round. If that is a change,
         record the duration of the previous round.
         """
-        if (height, round_) == self._place:
+        if (height, round_) == self._height_and_round:
             return
-        self.left(now_ms)
-        self._place, self._since_ms = (height, round_), now_ms
+        self.record_round_end(now_ms)
+        self._height_and_round, self._round_started_ms = (height, round_), now_ms
 
-    def left(self, now_ms: int) -> None:
+    def record_round_end(self, now_ms: int) -> None:
         """Record the duration of a round that has ended with a commit or a round
         change.
         """
-        if self._since_ms is not None:
-            self.round_s.observe((now_ms - self._since_ms) / 1000)
-            self._since_ms = None
+        if self._round_started_ms is not None:
+            self.round_s.observe((now_ms - self._round_started_ms) / 1000)
+            self._round_started_ms = None
 
     def counters(self) -> dict[str, dict[str, int]]:
         """Return the counts by metric family and label, named as in `node.metrics`."""
@@ -156,10 +175,10 @@ class Measures:
         }
 
 
-MESSAGES = (ProposalMessage, PrepareMessage, CommitMessage, RoundChangeMessage)
+MESSAGE_TYPES = (ProposalMessage, PrepareMessage, CommitMessage, RoundChangeMessage)
 
 
-def entry_of(item: object) -> dict[str, object]:
+def to_log_entry(item: object) -> dict[str, object]:
     """Convert an input (event) or output (effect) of the consensus engine to JSON, for
     `chandlery replay`.
 
@@ -179,7 +198,7 @@ def _jsonable(value: Any) -> object:
         return value.value
     if isinstance(value, tuple | list):
         return [_jsonable(item) for item in value]
-    if isinstance(value, MESSAGES):
+    if isinstance(value, MESSAGE_TYPES):
         wire = codec.encode_message(value).hex()
         return {"type": type(value).__name__, "wire": wire}
     if isinstance(value, Header):
@@ -187,6 +206,8 @@ def _jsonable(value: Any) -> object:
     if isinstance(value, ValidatorSet):
         return [address.hex() for address in value.addresses]
     if is_dataclass(value):
-        named = {f.name: _jsonable(getattr(value, f.name)) for f in fields(value)}
-        return {"type": type(value).__name__, **named}
+        field_values = {
+            f.name: _jsonable(getattr(value, f.name)) for f in fields(value)
+        }
+        return {"type": type(value).__name__, **field_values}
     return value

@@ -3,23 +3,23 @@
 A block costs every validator the same messages, signatures and fsyncs, whether it holds
 one transaction or a thousand. The rule is therefore: above BUSY_PER_S transactions per
 second, blocks start LINGER_MS apart, and otherwise a transaction starts a block
-immediately. The delay ends early once the pending transactions would fill TARGET_SHARE
-of the EIP-1559 gas target.
+immediately. The delay ends early once the pending transactions would fill
+GAS_TARGET_SHARE of the EIP-1559 gas target.
 
 Each validator decides from its own pool and clock. Its round timer starts only after
 the delay, so the delay causes no round change. A proposal that arrives during the delay
 is accepted immediately. A chain with a fixed `gathering_ms` uses that delay instead
-(`node.consensus.timers.follows_need`).
+(`node.consensus.timers.is_on_demand`).
 """
 
 import math
 from collections import deque
 from collections.abc import Callable
 
-from chandlery.node.chain.block import ELASTICITY, Header
+from chandlery.node.chain.block import ELASTICITY_MULTIPLIER, Header
 from chandlery.node.consensus.events import TransactionsPending
-from chandlery.node.consensus.timers import follows_need, missed_turns
-from chandlery.node.driver.context import Context
+from chandlery.node.consensus.timers import is_on_demand, missed_turns
+from chandlery.node.driver.context import DriverContext
 
 LINGER_MS = 40
 """Time from the start of one block to the start of the next on a busy chain."""
@@ -27,7 +27,7 @@ BUSY_PER_S = 50
 """Transaction rate above which blocks are delayed: two transactions per LINGER_MS."""
 RATE_WINDOW_MS = 200
 """Time window over which the transaction rate is measured."""
-TARGET_SHARE = 0.75
+GAS_TARGET_SHARE = 0.75
 """Share of a block's EIP-1559 gas target at which batching ends. The next block starts
 as soon as the pending transactions would fill this share. The remaining gas is left for
 transactions that arrive in the meantime.
@@ -44,30 +44,36 @@ def target_batch_size(header: Header, included: int) -> float:
     """
     if not header.gas_used or not header.base_fee_per_gas:
         return math.inf
-    return TARGET_SHARE * header.gas_limit / ELASTICITY * included / header.gas_used
+    return (
+        GAS_TARGET_SHARE
+        * header.gas_limit
+        / ELASTICITY_MULTIPLIER
+        * included
+        / header.gas_used
+    )
 
 
-class Pacing:
+class BlockPacer:
     """Decides when the next block should start, and then notifies the consensus engine
     that transactions are pending. It does so at most once per height.
     """
 
     def __init__(
-        self, context: Context, on_begin: Callable[[], None] = lambda: None
+        self, context: DriverContext, on_begin: Callable[[], None] = lambda: None
     ) -> None:
         """`on_begin` is called just before the consensus engine is told to start a
         block.
         """
         self._context = context
-        self._on_begin = on_begin
-        self._alarm = context.alarm(self.on_admitted)
-        self._recent: deque[tuple[int, int]] = deque()
+        self._on_block_start = on_begin
+        self._timer = context.create_timer(self.on_admitted)
+        self._recent_blocks: deque[tuple[int, int]] = deque()
         """The commit time and transaction count of each block in the last
         RATE_WINDOW_MS.
         """
         self._proposed_ms: int | None = None
         self._is_signalled = False
-        self._enough = math.inf
+        self._target_batch_size = math.inf
         self._due_ms = 0
 
     def on_proposed(self, height: int) -> None:
@@ -83,15 +89,15 @@ class Pacing:
         """
         context, began_ms, self._proposed_ms = self._context, self._proposed_ms, None
         final_ms = context.head_since_ms
-        self._recent.append((final_ms, included))
-        while self._recent[0][0] <= final_ms - RATE_WINDOW_MS:
-            self._recent.popleft()
-        per_s = sum([size for _, size in self._recent]) * 1000 / RATE_WINDOW_MS
+        self._recent_blocks.append((final_ms, included))
+        while self._recent_blocks[0][0] <= final_ms - RATE_WINDOW_MS:
+            self._recent_blocks.popleft()
+        per_s = sum([size for _, size in self._recent_blocks]) * 1000 / RATE_WINDOW_MS
         self._due_ms = 0
         if began_ms is not None and per_s > BUSY_PER_S and self._may_linger():
             self._due_ms = began_ms + LINGER_MS
-            self._enough = target_batch_size(context.head.header, included)
-        self._is_signalled = self._is_due()
+            self._target_batch_size = target_batch_size(context.head.header, included)
+        self._is_signalled = self._is_block_due()
         return self._is_signalled
 
     def on_admitted(self) -> None:
@@ -100,22 +106,22 @@ class Pacing:
         This is called when transactions enter the pool, and when the batching delay
         expires.
         """
-        if not self._is_signalled and self._is_due():
+        if not self._is_signalled and self._is_block_due():
             self._is_signalled = True
-            self._context.post(TransactionsPending(self._context.now_ms))
+            self._context.post_event(TransactionsPending(self._context.now_ms))
 
-    def _is_due(self) -> bool:
+    def _is_block_due(self) -> bool:
         """Return whether a block should start now for the pending transactions. If the
         batching delay has not expired yet, set a timer for its end.
         """
         due_ms = None
-        if self._context.has_executable:
+        if self._context.has_executable_transaction:
             executable, _ = self._context.pool.counts
-            due_ms = 0 if executable >= self._enough else self._due_ms
+            due_ms = 0 if executable >= self._target_batch_size else self._due_ms
         is_due = due_ms is not None and due_ms <= self._context.now_ms
-        self._alarm.set(None if is_due else due_ms)
+        self._timer.set(None if is_due else due_ms)
         if is_due:
-            self._on_begin()
+            self._on_block_start()
         return is_due
 
     def _may_linger(self) -> bool:
@@ -125,4 +131,4 @@ class Pacing:
         context, validators = self._context, self._context.head.validators
         proposer = validators.proposer(context.head.header.coinbase, 0)
         missed = missed_turns(tuple(context.recent_coinbases), validators, proposer)
-        return follows_need(context.consensus) and not missed
+        return is_on_demand(context.consensus) and not missed

@@ -11,19 +11,19 @@ from chandlery.node.chain.validators import (
     CommitCertificate,
     SigningDomain,
     Verifier,
-    signers_of,
+    recover_signers,
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import BlockStore, PeerInfo
 from chandlery.node.primitives.types import Address
 
-SILENT_BLOCKS = 3
-SILENT_MS = 10_000
-"""A validator is reported as silent once it has signed nothing for both SILENT_BLOCKS
-blocks and SILENT_MS milliseconds. The block count alone is not enough, because a busy
-machine may skip a few blocks.
+SILENT_AFTER_BLOCKS = 3
+SILENT_AFTER_MS = 10_000
+"""A validator is reported as silent once it has signed nothing for both
+SILENT_AFTER_BLOCKS blocks and SILENT_AFTER_MS milliseconds. The block count alone is
+not enough, because a busy machine may skip a few blocks.
 """
-SEALS_AT_START = 8
+STARTUP_CERTIFICATE_COUNT = 8
 """Number of recent blocks whose commit certificates are read at startup, to learn which
 validators have been signing.
 """
@@ -48,21 +48,22 @@ class SigningReport:
     milliseconds since this node saw that signature.
     """
     silent: tuple[Address, ...]
-    """The validators that have stopped signing (see `Participation.signs`)."""
+    """The validators that have stopped signing (see `ParticipationTracker.is_signing`).
+    """
 
 
-class Participation:
+class ParticipationTracker:
     """Tracks which validators are signing, based on their messages and on final blocks.
 
-    A connected validator counts as silent after SILENT_BLOCKS blocks and SILENT_MS
-    milliseconds without a message. A validator that is not connected is judged by the
-    blocks that it proposes and by its signatures in commit certificates.
+    A connected validator counts as silent after SILENT_AFTER_BLOCKS blocks and
+    SILENT_AFTER_MS milliseconds without a message. A validator that is not connected is
+    judged by the blocks that it proposes and by its signatures in commit certificates.
     """
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
-        self._last: dict[Address, LastSigned] = {}
-        self.in_chain: dict[Address, int] = {}
+        self._last_signed: dict[Address, LastSigned] = {}
+        self.last_final_height: dict[Address, int] = {}
         """Maps each validator to the height of the newest final block that it is known
         to have proposed or sealed.
         """
@@ -71,20 +72,20 @@ class Participation:
         decided when it disconnected.
         """
 
-    def note_seals(
+    def record_stored_seals(
         self, store: BlockStore, domain: SigningDomain, verifier: Verifier
     ) -> None:
         """Record the signers of the newest stored certificates."""
         head = store.head()
         height = head.height if head else 0
-        newest = range(max(1, height - SEALS_AT_START + 1), height + 1)
-        for stored in filter(None, map(store.at, newest)):
+        newest = range(max(1, height - STARTUP_CERTIFICATE_COUNT + 1), height + 1)
+        for stored in filter(None, map(store.block_at, newest)):
             certificate = CommitCertificate.decode(stored.certificate)
             # Skip a damaged certificate. It is used only for statistics here, and the
             # code that really needs the certificate reports the damage.
             with suppress(CertificateError):
-                signers = signers_of(certificate, domain, verifier)
-                self.note_final(signers, certificate.height)
+                signers = recover_signers(certificate, domain, verifier)
+                self.record_final_signers(signers, certificate.height)
 
     def resume(
         self, head: FinalBlock, coinbases: Sequence[Address], is_validator: bool
@@ -94,7 +95,7 @@ class Participation:
         """
         first = head.header.number - len(coinbases) + 1
         for number, coinbase in enumerate(coinbases, first):
-            self.note_final((coinbase,), number)
+            self.record_final_signers((coinbase,), number)
         self.on_head(head)
         if is_validator:
             for validator in head.validators.addresses:
@@ -106,34 +107,38 @@ class Participation:
         """Return the other validators' signing activity, for the node's status."""
         connected = {peer.address for peer in peers}
         others = [a for a in head.validators.addresses if a != own]
-        now_ms, last = self._now_ms(), self._last
+        now_ms, last = self._now_ms(), self._last_signed
         return SigningReport(
             {a: (last[a].height, now_ms - last[a].at_ms) for a in others if a in last},
-            tuple(a for a in others if not self.signs(a, head, a in connected)),
+            tuple(a for a in others if not self.is_signing(a, head, a in connected)),
         )
 
-    def note(self, validators: Iterable[Address], height: int) -> None:
+    def record_signers(self, validators: Iterable[Address], height: int) -> None:
         """Record that these validators signed a message or block of this height."""
         now_ms = self._now_ms()
         for validator in validators:
-            last = self._last.get(validator)
+            last = self._last_signed.get(validator)
             if last is None or height >= last.height:
-                self._last[validator] = LastSigned(height, now_ms)
+                self._last_signed[validator] = LastSigned(height, now_ms)
 
-    def note_final(self, validators: Collection[Address], height: int) -> None:
+    def record_final_signers(
+        self, validators: Collection[Address], height: int
+    ) -> None:
         """Record that these validators proposed or sealed a final block."""
-        self.note(validators, height)
+        self.record_signers(validators, height)
         for validator in validators:
-            self.in_chain[validator] = max(height, self.in_chain.get(validator, 0))
+            self.last_final_height[validator] = max(
+                height, self.last_final_height.get(validator, 0)
+            )
 
     def on_head(self, head: FinalBlock) -> None:
         """Switch to the validator set of the new block `head`. A newly added validator
         is treated as if it had just signed.
         """
         members, height = head.validators.addresses, head.header.number
-        for address in [a for a in self._last if a not in head.validators]:
-            del self._last[address]
-        self.note([a for a in members if a not in self._last], height)
+        for address in [a for a in self._last_signed if a not in head.validators]:
+            del self._last_signed[address]
+        self.record_signers([a for a in members if a not in self._last_signed], height)
 
     def on_connected(self, peer: Address) -> None:
         """Record that a peer is connected, so that its messages are expected."""
@@ -145,21 +150,25 @@ class Participation:
         While disconnected, the validator is reported as not signing until this node
         sees its signature for a later block than the one now being decided.
         """
-        if peer in self._last:
+        if peer in self._last_signed:
             self._disconnected_at[peer] = head.header.number + 1
 
-    def signs(self, validator: Address, head: FinalBlock, is_connected: bool) -> bool:
+    def is_signing(
+        self, validator: Address, head: FinalBlock, is_connected: bool
+    ) -> bool:
         """Return whether a validator is taking part in consensus.
 
         Return False if the validator has signed nothing for too long, or has signed
         nothing since it disconnected.
         """
-        last = self._last.get(validator)
+        last = self._last_signed.get(validator)
         if last is None:
             return is_connected
         left_at = None if is_connected else self._disconnected_at.get(validator)
         if left_at is not None and last.height <= left_at:
             return False
-        patience = SILENT_BLOCKS if is_connected else 2 * len(head.validators) + 1
-        is_late = self._now_ms() - last.at_ms >= SILENT_MS
-        return not (is_late and head.header.number - last.height >= patience)
+        max_silent_blocks = (
+            SILENT_AFTER_BLOCKS if is_connected else 2 * len(head.validators) + 1
+        )
+        is_late = self._now_ms() - last.at_ms >= SILENT_AFTER_MS
+        return not (is_late and head.header.number - last.height >= max_silent_blocks)

@@ -14,24 +14,24 @@ from chandlery.node.consensus.messages import (
     ProposalMessage,
     RoundChangeMessage,
 )
-from chandlery.node.driver.commits import Commits
-from chandlery.node.driver.context import Context
+from chandlery.node.driver.commits import BlockCommitter
+from chandlery.node.driver.context import DriverContext
 from chandlery.node.driver.fetching import BodyFetcher
-from chandlery.node.driver.links import PeerExchange, Routes
+from chandlery.node.driver.links import PeerExchange, RelayRoutes
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.driver.signatures import (
-    UNSEEN_HEIGHTS,
-    LostLogs,
+    MAX_SIGNED_HEIGHTS_AHEAD,
+    LostLogMonitor,
     ObservedSignatures,
-    OwnSignatures,
+    OwnSignatureChecker,
     SignatureCollector,
 )
 from chandlery.node.driver.sync import SyncRunner
 from chandlery.node.driver.transactions import GossipRunner, TransactionIntake
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.gossip.messages import (
-    MAX_ANSWER_BYTES,
-    MAX_BLOCKS_PER_ANSWER,
+    MAX_BLOCKS_PER_RESPONSE,
+    MAX_RESPONSE_BYTES,
     BlockByDigest,
     Blocks,
     CollectedSignatures,
@@ -50,19 +50,19 @@ from chandlery.node.gossip.messages import (
 )
 from chandlery.node.primitives.types import Address, Hash32
 
-MAX_SERVING = 2
-BYTES_PER_S = 16_000_000
-LEAST_BLOCK_BYTES = 16_000
+MAX_CONCURRENT_BLOCK_REQUESTS = 2
+SERVE_BYTES_PER_S = 16_000_000
+MIN_CHARGED_BLOCK_BYTES = 16_000
 """Minimum size that is charged to a peer's rate limit for each block sent to that peer.
 A small block is cheap to send, but it must still be read from disk.
 """
-BURST_BYTES = BYTES_PER_S // 2
+BURST_BYTES = SERVE_BYTES_PER_S // 2
 """Burst allowance of the per-peer rate limit on sending blocks. An idle peer can
 download this number of bytes without delay.
 """
-PART_BLOCKS = 16
-PART_BYTES = PART_BLOCKS * LEAST_BLOCK_BYTES
-BETWEEN_PARTS_MS = PART_BYTES * 1000 // BYTES_PER_S
+CHUNK_BLOCKS = 16
+CHUNK_BYTES = CHUNK_BLOCKS * MIN_CHARGED_BLOCK_BYTES
+CHUNK_PAUSE_MS = CHUNK_BYTES * 1000 // SERVE_BYTES_PER_S
 """Pause between the chunks in which a requested range of blocks is read from disk. The
 pauses keep a large request from delaying consensus votes on the event loop.
 """
@@ -73,9 +73,10 @@ log = logging.getLogger(__name__)
 class BlockServer:
     """Serves peers' requests for blocks, transactions and signatures.
 
-    At most MAX_SERVING block requests per peer are served concurrently. Further
-    requests are ignored, and the peer then tries another node. Block responses are
-    limited to BYTES_PER_S per peer, because sending them delays consensus messages.
+    At most MAX_CONCURRENT_BLOCK_REQUESTS block requests per peer are served
+    concurrently. Further requests are ignored, and the peer then tries another node.
+    Block responses are limited to SERVE_BYTES_PER_S per peer, because sending them
+    delays consensus messages.
 
     Blocks are read on the event loop, a few at a time. A worker thread would delay the
     event loop more: it would take the GIL twice per block, and the OS could preempt it
@@ -84,17 +85,17 @@ class BlockServer:
 
     def __init__(
         self,
-        context: Context,
+        context: DriverContext,
         gossip: Gossip,
         observed: ObservedSignatures,
         fetching: BodyFetcher | None = None,
     ) -> None:
         self._context = context
         self._gossip = gossip
-        self._observed = observed
-        self._fetching = fetching or BodyFetcher(context)
-        self._reading: dict[Address, int] = {}
-        self._budgets: dict[Address, TokenBucket] = {}
+        self._observed_signatures = observed
+        self._body_fetcher = fetching or BodyFetcher(context)
+        self._active_reads: dict[Address, int] = {}
+        self._rate_limiters: dict[Address, TokenBucket] = {}
 
     def announce_oldest(self, peer: Address, wanted: int = 1) -> None:
         """Send this node's oldest height to a peer if the block `wanted` is pruned."""
@@ -104,17 +105,21 @@ class BlockServer:
 
     def on_disconnected(self, peer: Address) -> None:
         """Forget the rate limit of a disconnected peer."""
-        self._budgets.pop(peer, None)
+        self._rate_limiters.pop(peer, None)
 
     def on_get_transactions(self, peer: Address, request: GetTransactions) -> None:
         """Send the requested transactions from the pool and from proposed blocks."""
-        wanted = dict.fromkeys(request.hashes)
-        others = self._fetching.find(wanted)
-        self._context.ports.network.send(peer, self._gossip.answer(request, others))
+        unique_hashes = dict.fromkeys(request.hashes)
+        others = self._body_fetcher.find_transactions(unique_hashes)
+        self._context.ports.network.send(
+            peer, self._gossip.response_for(request, others)
+        )
 
     def on_get_signatures(self, peer: Address, request: GetSignatures) -> None:
         """Send the newest known messages of the requested validator."""
-        self._context.ports.network.send(peer, self._observed.answer(request))
+        self._context.ports.network.send(
+            peer, self._observed_signatures.response_for(request)
+        )
 
     def on_get_blocks(
         self, peer: Address, request: GetBlocks | GetBlockByDigest
@@ -122,8 +127,8 @@ class BlockServer:
         """Send a range of final blocks with their certificates, or one block by its
         digest.
         """
-        if self._reading.get(peer, 0) < MAX_SERVING:
-            self._reading[peer] = self._reading.get(peer, 0) + 1
+        if self._active_reads.get(peer, 0) < MAX_CONCURRENT_BLOCK_REQUESTS:
+            self._active_reads[peer] = self._active_reads.get(peer, 0) + 1
             self._context.tasks.spawn(self._serve(peer, request))
 
     async def _serve(
@@ -132,59 +137,63 @@ class BlockServer:
         answer: Blocks | BlockByDigest
         try:
             if isinstance(request, GetBlocks):
-                answer = Blocks(request.request_id, await self._range(peer, request))
+                answer = Blocks(
+                    request.request_id, await self._read_block_range(peer, request)
+                )
             else:
-                answer = BlockByDigest(request.request_id, self._block(request.digest))
-            if wait_s := self._charge(peer, _size(answer)):
+                answer = BlockByDigest(
+                    request.request_id, self._find_block(request.digest)
+                )
+            if wait_s := self._charge_rate_limit(peer, _response_size(answer)):
                 await asyncio.sleep(wait_s)
             self._context.ports.network.send(peer, answer)
         finally:
-            self._reading[peer] -= 1
-            if not self._reading[peer]:
-                del self._reading[peer]
+            self._active_reads[peer] -= 1
+            if not self._active_reads[peer]:
+                del self._active_reads[peer]
 
-    def _charge(self, peer: Address, size: int) -> float:
+    def _charge_rate_limit(self, peer: Address, size: int) -> float:
         """Count a response of `size` bytes toward the peer's rate limit. Return the
         number of seconds to wait before sending the response.
         """
-        budget = self._budgets.get(peer)
+        budget = self._rate_limiters.get(peer)
         if budget is None:
-            budget = TokenBucket(BYTES_PER_S, BURST_BYTES, self._now_s)
-            self._budgets[peer] = budget
-        wait_s = budget.spend(0)
-        budget.spend(size)
+            budget = TokenBucket(SERVE_BYTES_PER_S, BURST_BYTES, self._now_s)
+            self._rate_limiters[peer] = budget
+        wait_s = budget.take_with_overdraft(0)
+        budget.take_with_overdraft(size)
         return wait_s
 
     def _now_s(self) -> float:
         return self._context.now_ms / 1000
 
-    async def _range(
+    async def _read_block_range(
         self, peer: Address, request: GetBlocks
     ) -> tuple[tuple[bytes, bytes], ...]:
         """Read as many of the requested blocks as fit into a response, but at least
         one.
         """
         store, height = self._context.ports.store, request.first
-        end = height + min(request.count, MAX_BLOCKS_PER_ANSWER)
-        found: list[tuple[bytes, bytes]] = []
+        end = height + min(request.count, MAX_BLOCKS_PER_RESPONSE)
+        blocks: list[tuple[bytes, bytes]] = []
         size = 0
         while height < end:
-            if found:
+            if blocks:
                 # Pause between disk reads. The pause grows with the peer's number of
                 # concurrent requests, so a peer cannot get more reads by sending more
                 # requests.
-                ranges = self._reading[peer]
-                await asyncio.sleep(ranges * BETWEEN_PARTS_MS / 1000)
-            part = store.blocks(height, min(PART_BLOCKS, end - height), PART_BYTES)
+                ranges = self._active_reads[peer]
+                await asyncio.sleep(ranges * CHUNK_PAUSE_MS / 1000)
+            part = store.blocks(height, min(CHUNK_BLOCKS, end - height), CHUNK_BYTES)
             for stored in part:
                 size += len(stored.block) + len(stored.certificate)
-                if found and size > MAX_ANSWER_BYTES:
-                    return tuple(found)
-                found.append((stored.block, stored.certificate))
+                if blocks and size > MAX_RESPONSE_BYTES:
+                    return tuple(blocks)
+                blocks.append((stored.block, stored.certificate))
             height = height + len(part) if part else end
-        return tuple(found)
+        return tuple(blocks)
 
-    def _block(self, digest: Hash32) -> bytes:
+    def _find_block(self, digest: Hash32) -> bytes:
         body = self._context.bodies.get(digest)
         if body is not None:
             return body.block
@@ -193,29 +202,33 @@ class BlockServer:
         if prepared is not None:
             return prepared
         height = store.height_of(digest)
-        stored = store.at(height) if height is not None else None
-        return stored.block if stored is not None else self._fetching.stashed(digest)
+        stored = store.block_at(height) if height is not None else None
+        return (
+            stored.block
+            if stored is not None
+            else self._body_fetcher.fetched_block_bytes(digest)
+        )
 
 
-def _size(answer: Blocks | BlockByDigest) -> int:
+def _response_size(answer: Blocks | BlockByDigest) -> int:
     if isinstance(answer, BlockByDigest):
         return len(answer.block)
     sizes = (len(block) + len(certificate) for block, certificate in answer.blocks)
-    return sum(max(size, LEAST_BLOCK_BYTES) for size in sizes)
+    return sum(max(size, MIN_CHARGED_BLOCK_BYTES) for size in sizes)
 
 
-class Peers:
+class PeerDispatcher:
     """Receives messages and connection changes from the network layer and dispatches
     them (`node.driver.ports.Inbox`). Its methods never block.
     """
 
     def __init__(
         self,
-        context: Context,
+        context: DriverContext,
         spreading: GossipRunner,
         admission: TransactionIntake,
         fetching: BodyFetcher,
-        commits: Commits,
+        commits: BlockCommitter,
         on_confirmed: Callable[[], None],
         refuse: Callable[[Exception], None],
     ) -> None:
@@ -224,73 +237,77 @@ class Peers:
         node with an error.
         """
         self.context = context
-        self.spreading = spreading
-        self.admission = admission
-        self.fetching = fetching
-        self.observed = ObservedSignatures()
-        self.collecting = SignatureCollector(context, self.observed)
-        self.own = OwnSignatures(context, on_confirmed, self.collecting.own)
-        self.lost_logs = LostLogs(context, refuse)
-        self.serving = BlockServer(context, spreading.gossip, self.observed, fetching)
-        self.catching_up = SyncRunner(context, commits)
-        self.routes = Routes(context, spreading.gossip)
-        self.exchange = PeerExchange(context)
+        self.gossip = spreading
+        self.intake = admission
+        self.body_fetcher = fetching
+        self.observed_signatures = ObservedSignatures()
+        self.signature_collector = SignatureCollector(context, self.observed_signatures)
+        self.own_signatures = OwnSignatureChecker(
+            context, on_confirmed, self.signature_collector.collect_own
+        )
+        self.lost_logs = LostLogMonitor(context, refuse)
+        self.block_server = BlockServer(
+            context, spreading.gossip, self.observed_signatures, fetching
+        )
+        self.sync_runner = SyncRunner(context, commits)
+        self.routes = RelayRoutes(context, spreading.gossip)
+        self.peer_exchange = PeerExchange(context)
         self._handlers: Mapping[type, Callable[[Address, Any], None]] = {
             PrepareMessage: self._on_consensus,
             CommitMessage: self._on_consensus,
             ProposalMessage: self._on_proposal,
             RoundChangeMessage: self._on_consensus,
             TransactionBatch: self._on_batch,
-            GetTransactions: self.serving.on_get_transactions,
+            GetTransactions: self.block_server.on_get_transactions,
             Transactions: fetching.on_transactions,
             Status: self._on_status,
             GetBlocks: self._on_get_blocks,
-            Blocks: self.catching_up.on_blocks,
-            GetBlockByDigest: self.serving.on_get_blocks,
-            BlockByDigest: fetching.requests.on_answer,
-            GetSignatures: self.serving.on_get_signatures,
-            Signatures: self.own.on_signatures,
+            Blocks: self.sync_runner.on_blocks,
+            GetBlockByDigest: self.block_server.on_get_blocks,
+            BlockByDigest: fetching.requests.on_response,
+            GetSignatures: self.block_server.on_get_signatures,
+            Signatures: self.own_signatures.on_signatures,
             Unlinked: self.routes.on_unlinked,
-            CollectSignatures: self.collecting.on_question,
-            CollectedSignatures: self.collecting.requests.on_answer,
-            NodeRecords: self.exchange.on_records,
-            OldestBlock: self.catching_up.on_oldest,
+            CollectSignatures: self.signature_collector.on_request,
+            CollectedSignatures: self.signature_collector.requests.on_response,
+            NodeRecords: self.peer_exchange.on_records,
+            OldestBlock: self.sync_runner.on_oldest,
         }
 
     def start(self) -> None:
         """Announce this node to its peers. Also start checking this node's log of
         signed messages against the signatures that the peers have seen.
         """
-        self.own.start()
+        self.own_signatures.start()
         self.lost_logs.start()
-        self.spreading.announce()
-        self.exchange.start()
+        self.gossip.announce_status()
+        self.peer_exchange.start()
 
     def on_message(self, peer: Address, message: WireMessage) -> None:
         self._handlers[type(message)](peer, message)
 
     def on_connected(self, peer: Address) -> None:
-        self.serving.announce_oldest(peer)
-        self.spreading.on_connected(peer)
-        self.own.on_connected(peer)
+        self.block_server.announce_oldest(peer)
+        self.gossip.on_connected(peer)
+        self.own_signatures.on_connected(peer)
         self.context.participation.on_connected(peer)
-        self.context.post(PeerConnected(self.context.now_ms, peer))
+        self.context.post_event(PeerConnected(self.context.now_ms, peer))
         self.routes.on_connected(peer)
-        self.exchange.on_connected(peer)
+        self.peer_exchange.on_connected(peer)
 
     def on_disconnected(self, peer: Address) -> None:
-        self.spreading.on_disconnected(peer)
-        self.fetching.requests.on_disconnected(peer)
-        self.collecting.requests.on_disconnected(peer)
-        self.serving.on_disconnected(peer)
-        self.own.on_disconnected(peer)
+        self.gossip.on_disconnected(peer)
+        self.body_fetcher.requests.on_disconnected(peer)
+        self.signature_collector.requests.on_disconnected(peer)
+        self.block_server.on_disconnected(peer)
+        self.own_signatures.on_disconnected(peer)
         if self.context.is_validator:
             self.context.participation.on_disconnected(peer, self.context.head)
-        self.catching_up.on_disconnected(peer)
+        self.sync_runner.on_disconnected(peer)
         self.routes.on_disconnected(peer)
 
     def _on_proposal(self, peer: Address, message: ProposalMessage) -> None:
-        self.fetching.on_proposal(peer, message)
+        self.body_fetcher.on_proposal(peer, message)
         self._on_consensus(peer, message)
 
     def _on_consensus(self, peer: Address, message: Message) -> None:
@@ -299,19 +316,19 @@ class Peers:
         if payload.height <= head.header.number:
             context.measures.late_messages[payload.code.name.lower()] += 1
         if message.signed.author in head.validators.members:
-            self.observed.note(message)
+            self.observed_signatures.record_message(message)
             # A false height must not make its author look active for ever.
-            height = min(payload.height, head.header.number + UNSEEN_HEIGHTS)
-            context.participation.note((message.signed.author,), height)
-        context.post(MessageReceived(context.now_ms, peer, message))
+            height = min(payload.height, head.header.number + MAX_SIGNED_HEIGHTS_AHEAD)
+            context.participation.record_signers((message.signed.author,), height)
+        context.post_event(MessageReceived(context.now_ms, peer, message))
 
     def _on_get_blocks(self, peer: Address, request: GetBlocks) -> None:
-        self.serving.announce_oldest(peer, request.first)
-        self.serving.on_get_blocks(peer, request)
+        self.block_server.announce_oldest(peer, request.first)
+        self.block_server.on_get_blocks(peer, request)
 
     def _on_batch(self, peer: Address, batch: TransactionBatch) -> None:
-        fresh = self.spreading.gossip.screen(peer, batch.transactions)
-        self.admission.offer(fresh, peer)
+        fresh = self.gossip.gossip.filter_unseen(peer, batch.transactions)
+        self.intake.enqueue_from_peer(fresh, peer)
 
     def _on_status(self, peer: Address, status: Status) -> None:
         head = self.context.head.header
@@ -323,7 +340,7 @@ class Peers:
                 head.digest.hex(),
                 status.digest.hex(),
             )
-        self.own.on_status(peer, status)
+        self.own_signatures.on_status(peer, status)
         self.lost_logs.on_status(peer, status)
-        self.spreading.on_status(peer, status)
-        self.catching_up.on_status(peer, status)
+        self.gossip.on_status(peer, status)
+        self.sync_runner.on_status(peer, status)

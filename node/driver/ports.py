@@ -85,7 +85,7 @@ class Offload(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Lanes:
+class WorkerThreads:
     """The worker threads for blocking work. Each thread runs one call at a time.
 
     Each kind of work has its own thread. A slow block execution therefore delays
@@ -106,7 +106,7 @@ class Lanes:
     """The thread for work that is not urgent, such as writing the transaction index and
     checking a block's transactions against its header.
     """
-    small_at_once: bool = field(default=False, kw_only=True)
+    inline_small_work: bool = field(default=False, kw_only=True)
     """Whether very short work runs directly on the event loop, because switching to a
     worker thread would take longer than the work itself.
     """
@@ -156,7 +156,7 @@ class BlockStore(Protocol):
         """
         ...
 
-    def at(self, height: int) -> StoredBlock | None: ...
+    def block_at(self, height: int) -> StoredBlock | None: ...
 
     def height_of(self, digest: Hash32) -> int | None:
         """Return the height of the final block with this hash."""
@@ -174,7 +174,7 @@ class BlockStore(Protocol):
         """
         ...
 
-    def validators_of(self, digest: Hash32) -> ValidatorSet | None:
+    def validators_by_hash(self, digest: Hash32) -> ValidatorSet | None:
         """Return the validator set whose hash is `digest`, or None if no stored block
         refers to that set.
         """
@@ -194,7 +194,7 @@ class BlockStore(Protocol):
         """
         ...
 
-    def staged_blocks(self) -> int:
+    def staged_block_count(self) -> int:
         """Return the number of blocks whose index entries are not yet on disk."""
         ...
 
@@ -204,7 +204,7 @@ class BlockStore(Protocol):
         """
         ...
 
-    def location(self, transaction_hash: Hash32) -> tuple[int, int] | None:
+    def transaction_location(self, transaction_hash: Hash32) -> tuple[int, int] | None:
         """Return the (height, position) of a final transaction."""
         ...
 
@@ -243,7 +243,7 @@ class SafetyLog(Protocol):
 
     def append(self, records: Sequence[SafetyRecord]) -> None: ...
 
-    def forbid(self, height: int) -> None:
+    def forbid_signing(self, height: int) -> None:
         """Record on disk that this validator must not sign at or below `height`.
 
         The node calls this method when it finds one of its own signatures missing from
@@ -264,7 +264,7 @@ class PoolJournal(Protocol):
         ...
 
     @property
-    def is_behind(self) -> bool:
+    def has_unwritten_changes(self) -> bool:
         """Return whether there are changes that `write` has not written yet."""
         ...
 
@@ -272,7 +272,7 @@ class PoolJournal(Protocol):
         """Record accepted transactions."""
         ...
 
-    def forget(self, hashes: Iterable[Hash32]) -> None:
+    def remove(self, hashes: Iterable[Hash32]) -> None:
         """Record that transactions have left the pool. Unknown hashes are ignored."""
         ...
 
@@ -281,10 +281,10 @@ class PoolJournal(Protocol):
         ...
 
 
-class NoJournal:
+class NullJournal:
     """A `PoolJournal` that keeps nothing."""
 
-    is_behind = False
+    has_unwritten_changes = False
 
     def load(self) -> list[bytes]:
         """Return no transactions."""
@@ -293,14 +293,14 @@ class NoJournal:
     def add(self, accepted: Mapping[Hash32, bytes]) -> None:
         """Do nothing."""
 
-    def forget(self, hashes: Iterable[Hash32]) -> None:
+    def remove(self, hashes: Iterable[Hash32]) -> None:
         """Do nothing."""
 
     def write(self) -> None:
         """Do nothing."""
 
 
-class RecordKeeper(Protocol):
+class AddressRecordStore(Protocol):
     """A store that keeps other nodes' address records across restarts."""
 
     def save(self, records: Sequence[NodeRecord]) -> None:
@@ -308,8 +308,8 @@ class RecordKeeper(Protocol):
         ...
 
 
-class NoRecordKeeper:
-    """A `RecordKeeper` that keeps nothing."""
+class NullAddressRecordStore:
+    """A `AddressRecordStore` that keeps nothing."""
 
     def save(self, records: Sequence[NodeRecord]) -> None:
         """Do nothing."""
@@ -355,7 +355,7 @@ class Network(Protocol):
         """
         ...
 
-    def admit(self, validators: Sequence[Address]) -> None:
+    def set_allowed_validators(self, validators: Sequence[Address]) -> None:
         """Set the addresses that may connect as validators or validator candidates."""
         ...
 

@@ -9,7 +9,7 @@ from functools import partial
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import (
     BASE_FEE_CHANGE_DENOMINATOR,
-    ELASTICITY,
+    ELASTICITY_MULTIPLIER,
     Header,
     HeaderInvalid,
 )
@@ -19,22 +19,27 @@ from chandlery.node.consensus.effects import BuildBlock, ObtainBlock, ValidateBl
 from chandlery.node.consensus.events import BlockBuilt, BlockObtained, BlockValidated
 from chandlery.node.consensus.messages import BlockReference
 from chandlery.node.consensus.timers import MAX_HALVINGS
-from chandlery.node.driver.context import Body, Context
-from chandlery.node.driver.fetching import BodyFetcher, BoundBlock
+from chandlery.node.driver.context import DriverContext, ExecutedBody
+from chandlery.node.driver.fetching import BodyFetcher, VerifiedBlock
 from chandlery.node.execution.executor import (
     BlockEnv,
     BlockInvalid,
     BuildLimits,
     BuiltBlock,
     ErrorKind,
-    Executed,
+    ExecutionResult,
     ExecutionTimeout,
     ExecutorFailed,
     TxError,
 )
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.txpool.pool import TxPool
-from chandlery.node.txpool.queues import MINIMUM_GAS, Dropped, DropReason, Selection
+from chandlery.node.txpool.queues import (
+    MINIMUM_GAS,
+    DroppedTransaction,
+    DropReason,
+    Selection,
+)
 
 MAX_DETAIL_CHARACTERS = 300
 """Maximum length of the error message that is stored for a dropped transaction. The
@@ -44,7 +49,7 @@ full message may quote the whole transaction.
 log = logging.getLogger(__name__)
 
 
-def drop_refused(pool: TxPool, error: TxError) -> list[Dropped]:
+def drop_refused_transaction(pool: TxPool, error: TxError) -> list[DroppedTransaction]:
     """Remove a transaction that the block builder refused."""
     detail = error.message[:MAX_DETAIL_CHARACTERS]
     if error.kind is ErrorKind.INSUFFICIENT_FUNDS:
@@ -70,11 +75,13 @@ def affordable_gas(waiting: Sequence[TxInfo], base_fee: int, gas_limit: int) -> 
     - the first candidate's gas limit plus half of the target.
     """
     step = max(1, base_fee // BASE_FEE_CHANGE_DENOMINATOR) if base_fee else 0
-    able = [info.gas_limit for info in waiting if info.max_fee >= base_fee + step]
-    if len(able) == len(waiting):
+    gas_limits = [info.gas_limit for info in waiting if info.max_fee >= base_fee + step]
+    if len(gas_limits) == len(waiting):
         return gas_limit
-    target = gas_limit // ELASTICITY
-    return min(gas_limit, max(target, sum(able), waiting[0].gas_limit + target // 2))
+    target = gas_limit // ELASTICITY_MULTIPLIER
+    return min(
+        gas_limit, max(target, sum(gas_limits), waiting[0].gas_limit + target // 2)
+    )
 
 
 def _has_quorum(effect: ValidateBlock) -> bool:
@@ -84,7 +91,7 @@ def _has_quorum(effect: ValidateBlock) -> bool:
     return effect.certified or effect.prepared
 
 
-class Proposals:
+class ProposalHandler:
     """Builds, validates and fetches blocks when the consensus engine requests it
     (BuildBlock, ValidateBlock and ObtainBlock).
 
@@ -95,27 +102,27 @@ class Proposals:
     returns only bodies that match their headers.
     """
 
-    def __init__(self, context: Context, fetching: BodyFetcher) -> None:
+    def __init__(self, context: DriverContext, fetching: BodyFetcher) -> None:
         self._context = context
-        self._fetching = fetching
-        self._checking: dict[Hash32, ValidateBlock] = {}
-        self._current: Hash32 | None = None
+        self._body_fetcher = fetching
+        self._active_validations: dict[Hash32, ValidateBlock] = {}
+        self._current_validation: Hash32 | None = None
         """The block of the latest ValidateBlock, for whose verdict the engine waits."""
-        self._building: BuildBlock | None = None
-        self._executing = asyncio.Lock()
+        self._current_build: BuildBlock | None = None
+        self._execution_lock = asyncio.Lock()
         """Held while a block is built or executed. Work that is outdated when its turn
         comes is skipped, so it cannot pile up or evict the current round's block.
         """
 
     def on_build(self, effect: BuildBlock) -> None:
         """Start building a block, and post BlockBuilt when it is done."""
-        self._building = effect
+        self._current_build = effect
         self._context.tasks.spawn(self._build_if_current(effect), effect.height)
 
     def on_validate(self, effect: ValidateBlock) -> None:
         """Start validating a block, and post BlockValidated when it is done."""
-        self._current = effect.block.digest
-        self._context.bodies.renew(effect.block.digest)
+        self._current_validation = effect.block.digest
+        self._context.bodies.mark_recently_used(effect.block.digest)
         self._context.tasks.spawn(self._validate(effect), effect.height)
 
     def on_obtain(self, effect: ObtainBlock) -> None:
@@ -123,8 +130,8 @@ class Proposals:
         self._context.tasks.spawn(self._obtain(effect), effect.height)
 
     async def _build_if_current(self, effect: BuildBlock) -> None:
-        async with self._executing:
-            if effect is self._building:
+        async with self._execution_lock:
+            if effect is self._current_build:
                 await self._build(effect)
 
     async def _build(self, effect: BuildBlock) -> None:
@@ -132,21 +139,25 @@ class Proposals:
         parent = context.head.header
         if effect.height != parent.number + 1:
             return
-        env = self._env(parent)
-        selected, limits = self._select(effect, env)
-        built = await self._build_without_breakers(parent, env, selected, limits)
-        built = await self._retry_slow(parent, env, selected, limits, built)
+        env = self._block_env(parent)
+        selected, limits = self._select_transactions(effect, env)
+        built = await self._build_with_quarantine(parent, env, selected, limits)
+        built = await self._retry_with_longer_limit(
+            parent, env, selected, limits, built
+        )
         for _, error in built.refused:
-            context.note_dropped(drop_refused(context.pool, error))
+            context.record_dropped(drop_refused_transaction(context.pool, error))
         header = Header.decode(rlp.split_list(built.block)[0])
         hashes = tuple(selected.hashes[position] for position in built.included)
-        raws = tuple(selected.raws[position] for position in built.included)
+        raw_txs = tuple(selected.raws[position] for position in built.included)
         reference = BlockReference(header, hashes)
-        await self._keep(Body(reference, built.block, raws, built.executed))
+        await self._cache_body(
+            ExecutedBody(reference, built.block, raw_txs, built.executed)
+        )
         now_ms = context.now_ms
-        context.post(BlockBuilt(now_ms, effect.height, effect.round, reference))
+        context.post_event(BlockBuilt(now_ms, effect.height, effect.round, reference))
 
-    def _select(
+    def _select_transactions(
         self, effect: BuildBlock, env: BlockEnv
     ) -> tuple[Selection, BuildLimits]:
         """Choose the candidate transactions for a new block, and the block's gas, size
@@ -156,17 +167,17 @@ class Proposals:
         gas limit above that budget is still tried, because it may use much less gas.
         Such transactions are left out only after MAX_HALVINGS halvings.
         """
-        pool, limits = self._context.pool, self._limits(effect)
+        pool, limits = self._context.pool, self._build_limits(effect)
         gas = env.gas_limit if effect.halvings < MAX_HALVINGS else limits.gas
         selected = pool.select(gas, limits.bytes, env.base_fee_per_gas)
         infos = [entry.info for entry in map(pool.get, selected.hashes) if entry]
         if limits.gas < gas and infos:
             largest = max(info.gas_limit for info in infos)
             gas = min(gas, limits.gas + largest - MINIMUM_GAS)
-        most = affordable_gas(infos, env.base_fee_per_gas, env.gas_limit)
-        return selected, replace(limits, gas=min(gas, most))
+        max_gas = affordable_gas(infos, env.base_fee_per_gas, env.gas_limit)
+        return selected, replace(limits, gas=min(gas, max_gas))
 
-    async def _retry_slow(
+    async def _retry_with_longer_limit(
         self,
         parent: Header,
         env: BlockEnv,
@@ -184,66 +195,66 @@ class Proposals:
         slow = [
             at for at, error in built.refused if error.kind is ErrorKind.UNBUILDABLE
         ]
-        if not slow or limits.time_ms >= self._execution_ms:
+        if not slow or limits.time_ms >= self._execution_timeout_ms:
             return built
         if self._context.bodies.get(built.executed.digest) is None:
             await self._discard([built.executed.digest])
         shorter = Selection(
             selected.hashes[: slow[0] + 1], selected.raws[: slow[0] + 1]
         )
-        limits = replace(limits, time_ms=self._execution_ms)
-        return await self._build_without_breakers(parent, env, shorter, limits)
+        limits = replace(limits, time_ms=self._execution_timeout_ms)
+        return await self._build_with_quarantine(parent, env, shorter, limits)
 
     @property
-    def _execution_ms(self) -> int:
+    def _execution_timeout_ms(self) -> int:
         """Return the time limit for executing a proposed block, which is half of the
         maximum round timeout.
         """
         consensus = self._context.consensus
         return consensus.round_timeout_ms * consensus.round_timeout_cap_factor // 2
 
-    async def _build_without_breakers(
+    async def _build_with_quarantine(
         self, parent: Header, env: BlockEnv, selected: Selection, limits: BuildLimits
     ) -> BuiltBlock:
         """Build a block. If a transaction crashes the executor, find it by bisection
         and quarantine it. An empty block is always possible.
         """
-        executor, lane = self._context.ports.executor, self._context.executor_lane
+        executor, worker = self._context.ports.executor, self._context.executor_lock
         offered = list(selected.raws[:MAX_PROPOSAL_TRANSACTIONS])
-        gas = self._context.gas_of(selected.hashes)
+        gas = self._context.total_gas_limit(selected.hashes)
         while True:
-            raws = tuple(offered)
+            raw_txs = tuple(offered)
             try:
-                work = partial(executor.build, parent, env, raws, limits)
-                return await lane(work, gas)
+                work = partial(executor.build, parent, env, raw_txs, limits)
+                return await worker(work, gas)
             except ExecutorFailed:
                 raise
             # A hostile transaction may raise any exception, which must not stop
             # consensus.
             except Exception as error:
-                if not raws:
+                if not raw_txs:
                     raise ExecutorFailed(
                         f"building an empty block failed: {error!r}"
                     ) from error
-                if len(raws) == 1:
+                if len(raw_txs) == 1:
                     is_slow = isinstance(error, ExecutionTimeout)
-                    if is_slow and limits.time_ms < self._execution_ms:
-                        limits = replace(limits, time_ms=self._execution_ms)
+                    if is_slow and limits.time_ms < self._execution_timeout_ms:
+                        limits = replace(limits, time_ms=self._execution_timeout_ms)
                         continue
-                    found = selected.raws.index(raws[0])
-                    why = f"building failed: {error!r}"
+                    position = selected.raws.index(raw_txs[0])
+                    reason = f"building failed: {error!r}"
                     refusal = TxError(
-                        selected.hashes[found], ErrorKind.UNBUILDABLE, why
+                        selected.hashes[position], ErrorKind.UNBUILDABLE, reason
                     )
-                    self._context.note_dropped(
-                        drop_refused(self._context.pool, refusal)
+                    self._context.record_dropped(
+                        drop_refused_transaction(self._context.pool, refusal)
                     )
                     log.warning(
                         "the block builder crashed on a transaction", exc_info=error
                     )
                 offered = offered[: len(offered) // 2]
 
-    def _env(self, parent: Header) -> BlockEnv:
+    def _block_env(self, parent: Header) -> BlockEnv:
         ports = self._context.ports
         return BlockEnv.after(
             parent,
@@ -252,7 +263,7 @@ class Proposals:
             coinbase=ports.signer.address,
         )
 
-    def _limits(self, effect: BuildBlock) -> BuildLimits:
+    def _build_limits(self, effect: BuildBlock) -> BuildLimits:
         consensus, halvings = self._context.consensus, effect.halvings
         return BuildLimits(
             gas=consensus.gas_limit >> halvings,
@@ -265,56 +276,58 @@ class Proposals:
         block: either the header is invalid, or the block was executed before. Otherwise
         return None.
         """
-        refused = self._refusal_of_header(effect)
+        refused = self._header_rejection(effect)
         if refused:
-            return self._verdict(effect, *refused)
+            return self._verdict_event(effect, *refused)
         is_executed = self._context.bodies.get(effect.block.digest)
-        return self._verdict(effect) if is_executed else None
+        return self._verdict_event(effect) if is_executed else None
 
     async def _validate(self, effect: ValidateBlock) -> None:
         digest = effect.block.digest
         if effect.height != self._context.height + 1:
             return
         if verdict := self._known_verdict(effect):
-            self._context.post(verdict)
-        elif digest in self._checking:
+            self._context.post_event(verdict)
+        elif digest in self._active_validations:
             # This block is already being validated, so do not start again. A quorum may
             # have voted for it meanwhile, which lifts the time limit.
             if _has_quorum(effect):
-                self._checking[digest] = effect
+                self._active_validations[digest] = effect
         else:
-            self._checking[digest] = effect
+            self._active_validations[digest] = effect
             try:
                 await self._fetch_and_execute(effect)
             finally:
-                del self._checking[digest]
+                del self._active_validations[digest]
 
     async def _fetch_and_execute(self, effect: ValidateBlock) -> None:
         """Post the block's verdict, unless the engine has moved on to another block."""
         digest = effect.block.digest
         # The engine does not record who sent the hashes of a committed block.
         sender = None if effect.certified else effect.proposer
-        bound = await self._fetching.body(effect.block, effect.proposer, sender)
-        async with self._executing:
-            if digest != self._current:
+        bound = await self._body_fetcher.fetch_body(
+            effect.block, effect.proposer, sender
+        )
+        async with self._execution_lock:
+            if digest != self._current_validation:
                 return
-            is_voted = _has_quorum(self._checking[digest])
-            excess = "" if is_voted else bound.excess(self._context)
+            is_voted = _has_quorum(self._active_validations[digest])
+            excess = "" if is_voted else bound.exceeded_limit(self._context)
             try:
                 reason = excess or await self._execute(bound)
-                self._answer(self._checking[digest], reason)
+                self._post_verdict(self._active_validations[digest], reason)
             except ExecutionTimeout as error:
                 # A timeout does not prove that the block is invalid, because other
                 # nodes may be faster. So the proposer is not penalized.
-                self._answer(self._checking[digest], str(error), True)
+                self._post_verdict(self._active_validations[digest], str(error), True)
 
-    async def _execute(self, bound: BoundBlock) -> str:
+    async def _execute(self, bound: VerifiedBlock) -> str:
         """Execute the block and keep the result. Return why it is invalid, or ""."""
         block, reference = bound.block, bound.reference
         encoded = block.encode()
         try:
-            gas = self._context.gas_of(reference.transaction_hashes)
-            executed = await self._executed(encoded, block.digest, gas)
+            gas = self._context.total_gas_limit(reference.transaction_hashes)
+            executed = await self._execute_with_timeout(encoded, block.digest, gas)
         except BlockInvalid as error:
             return str(error) or "its header does not match the result of executing it"
         except (ExecutorFailed, ExecutionTimeout):
@@ -325,26 +338,30 @@ class Proposals:
         except Exception as error:
             log.error("the executor crashed on a block", exc_info=error)
             return f"executing it failed: {error!r}"
-        await self._keep(Body(reference, encoded, block.transactions, executed))
+        await self._cache_body(
+            ExecutedBody(reference, encoded, block.transactions, executed)
+        )
         return ""
 
-    async def _executed(self, block: bytes, digest: Hash32, gas: float) -> Executed:
+    async def _execute_with_timeout(
+        self, block: bytes, digest: Hash32, gas: float
+    ) -> ExecutionResult:
         """Execute a block. Raises ExecutionTimeout.
 
         Execution has a time limit, so that a malicious proposer cannot keep the
         executor busy. The limit does not apply to a block that a quorum has voted for.
         """
-        executor, lane = self._context.ports.executor, self._context.executor_lane
-        if not _has_quorum(self._checking[digest]):
+        executor, worker = self._context.ports.executor, self._context.executor_lock
+        if not _has_quorum(self._active_validations[digest]):
             try:
-                work = partial(executor.execute, block, self._execution_ms)
-                return await lane(work, gas)
+                work = partial(executor.execute, block, self._execution_timeout_ms)
+                return await worker(work, gas)
             except ExecutionTimeout:
-                if not _has_quorum(self._checking[digest]):
+                if not _has_quorum(self._active_validations[digest]):
                     raise
-        return await lane(partial(executor.execute, block))
+        return await worker(partial(executor.execute, block))
 
-    def _refusal_of_header(self, effect: ValidateBlock) -> tuple[str, bool] | None:
+    def _header_rejection(self, effect: ValidateBlock) -> tuple[str, bool] | None:
         """Return None if the block's header is valid. Otherwise return the reason, and
         a flag that is True if the only problem is the timestamp as judged by the local
         clock.
@@ -363,7 +380,7 @@ class Proposals:
             return str(error), True
         return None
 
-    def _answer(
+    def _post_verdict(
         self, effect: ValidateBlock, reason: str = "", depends_on_clock: bool = False
     ) -> None:
         # Block sync may have stored this height and replaced the parent's state during
@@ -371,9 +388,11 @@ class Proposals:
         if reason and self._context.ports.store.header_at(effect.height) is not None:
             return
         if effect.height == self._context.height + 1:
-            self._context.post(self._verdict(effect, reason, depends_on_clock))
+            self._context.post_event(
+                self._verdict_event(effect, reason, depends_on_clock)
+            )
 
-    def _verdict(
+    def _verdict_event(
         self, effect: ValidateBlock, reason: str = "", depends_on_clock: bool = False
     ) -> BlockValidated:
         return BlockValidated(
@@ -389,13 +408,15 @@ class Proposals:
     async def _obtain(self, effect: ObtainBlock) -> None:
         context = self._context
         if effect.height == context.height + 1:
-            bound = await self._fetching.obtain(effect.height, effect.digest)
-            context.post(BlockObtained(context.now_ms, effect.height, bound.reference))
+            bound = await self._body_fetcher.obtain_block(effect.height, effect.digest)
+            context.post_event(
+                BlockObtained(context.now_ms, effect.height, bound.reference)
+            )
 
-    async def _keep(self, body: Body) -> None:
+    async def _cache_body(self, body: ExecutedBody) -> None:
         await self._discard(self._context.bodies.add(body))
 
     async def _discard(self, digests: Sequence[Hash32]) -> None:
-        executor, lane = self._context.ports.executor, self._context.executor_lane
+        executor, worker = self._context.ports.executor, self._context.executor_lock
         for digest in digests:
-            await lane(partial(executor.discard, digest))
+            await worker(partial(executor.discard, digest))

@@ -8,21 +8,26 @@ from functools import partial
 
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.genesis import Genesis
-from chandlery.node.chain.validators import ValidatorSet, successors
+from chandlery.node.chain.validators import ValidatorSet, continuing_validators
 from chandlery.node.driver.heads import FinalBlock
-from chandlery.node.driver.ports import BlockStore, Lanes, StorageFailed, StoredBlock
+from chandlery.node.driver.ports import (
+    BlockStore,
+    StorageFailed,
+    StoredBlock,
+    WorkerThreads,
+)
 from chandlery.node.execution.executor import BlockInvalid, Executor
 from chandlery.node.primitives.types import Hash32
 
 log = logging.getLogger(__name__)
 
-FLUSH_EVERY = 64
-REPORT_EVERY = 1_000
+FLUSH_INTERVAL_BLOCKS = 64
+PROGRESS_INTERVAL_BLOCKS = 1_000
 HEIGHTS_PER_QUERY = 10_000
 
 
 async def recover(
-    genesis: Genesis, store: BlockStore, executor: Executor, lanes: Lanes
+    genesis: Genesis, store: BlockStore, executor: Executor, lanes: WorkerThreads
 ) -> FinalBlock:
     """Bring the executor's state up to date with the stored blocks, and return the
     newest block. Raises StorageFailed.
@@ -32,7 +37,7 @@ async def recover(
     or belongs to a different block, then the state or the block store was replaced, and
     the node refuses to start. Lost parts of the transaction index are rebuilt.
     """
-    head = _head(genesis, store)
+    head = _load_head(genesis, store)
     height, digest = executor.head
     newest = head.header.number
     check_replayable(store, height)
@@ -42,15 +47,15 @@ async def recover(
             f"block log (up to block {newest}): one of the two was replaced or "
             "restored; remove the folder `state`, it is rebuilt from the block log"
         )
-    for stored in _from(store, height + 1):
+    for stored in _stored_blocks_from(store, height + 1):
         await lanes.executor(partial(_replay, executor, stored))
-        if stored.height % REPORT_EVERY == 0:
+        if stored.height % PROGRESS_INTERVAL_BLOCKS == 0:
             log.info("executed block %d of %d again", stored.height, newest)
-    for count, stored in enumerate(_unindexed(store), 1):
-        store.stage(_final(stored, head.validators))
-        if count % FLUSH_EVERY == 0 or stored.height == newest:
+    for count, stored in enumerate(_unindexed_blocks(store), 1):
+        store.stage(_to_final_block(stored, head.validators))
+        if count % FLUSH_INTERVAL_BLOCKS == 0 or stored.height == newest:
             await lanes.background(store.flush)
-        if count % REPORT_EVERY == 0:
+        if count % PROGRESS_INTERVAL_BLOCKS == 0:
             log.info("indexed block %d of %d again", stored.height, newest)
     return head
 
@@ -66,35 +71,35 @@ def check_replayable(store: BlockStore, height: int) -> None:
         )
 
 
-def _head(genesis: Genesis, store: BlockStore) -> FinalBlock:
+def _load_head(genesis: Genesis, store: BlockStore) -> FinalBlock:
     stored = store.head()
     if stored is None:
-        return FinalBlock.of_genesis(genesis)
+        return FinalBlock.from_genesis(genesis)
     header = Block.decode(stored.block).header
-    validators = successors(genesis.continued, header.number, header.digest)
-    validators = validators or store.validators_of(Hash32(header.extra_data))
+    validators = continuing_validators(genesis.continued, header.number, header.digest)
+    validators = validators or store.validators_by_hash(Hash32(header.extra_data))
     if validators is None:
         raise StorageFailed(
             f"the block log does not hold the validators after block {header.number}: "
             "it is damaged; move the directory aside and join again with an empty one"
         )
-    return _final(stored, validators, store.receipts(header.number) or ())
+    return _to_final_block(stored, validators, store.receipts(header.number) or ())
 
 
 def _digest_at(genesis: Genesis, store: BlockStore, height: int) -> Hash32 | None:
     if height == 0:
         return genesis.digest
-    stored = store.at(height)
+    stored = store.block_at(height)
     return stored.digest if stored else None
 
 
-def _from(store: BlockStore, height: int) -> Iterator[StoredBlock]:
-    while (stored := store.at(height)) is not None:
+def _stored_blocks_from(store: BlockStore, height: int) -> Iterator[StoredBlock]:
+    while (stored := store.block_at(height)) is not None:
         yield stored
         height += 1
 
 
-def _unindexed(store: BlockStore) -> Iterator[StoredBlock]:
+def _unindexed_blocks(store: BlockStore) -> Iterator[StoredBlock]:
     """Yield the blocks that the transaction index lacks, in ascending order. That
     includes the blocks that pruning or a restore has kept below `store.oldest`.
     """
@@ -102,8 +107,8 @@ def _unindexed(store: BlockStore) -> Iterator[StoredBlock]:
     for start in range(first, store.oldest, HEIGHTS_PER_QUERY):
         last = min(start + HEIGHTS_PER_QUERY, store.oldest) - 1
         heights = sorted(height for height, _ in store.blooms(start, last))
-        yield from filter(None, map(store.at, heights))
-    yield from _from(store, max(first, store.oldest))
+        yield from filter(None, map(store.block_at, heights))
+    yield from _stored_blocks_from(store, max(first, store.oldest))
 
 
 def _replay(executor: Executor, stored: StoredBlock) -> None:
@@ -118,7 +123,7 @@ def _replay(executor: Executor, stored: StoredBlock) -> None:
     executor.commit(stored.digest)
 
 
-def _final(
+def _to_final_block(
     stored: StoredBlock, validators: ValidatorSet, receipts: tuple[bytes, ...] = ()
 ) -> FinalBlock:
     block = Block.decode(stored.block)

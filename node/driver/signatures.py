@@ -21,7 +21,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 
 from chandlery.common.timing import TokenBucket
-from chandlery.node.chain.validators import faulty_max
+from chandlery.node.chain.validators import max_faulty
 from chandlery.node.consensus import codec
 from chandlery.node.consensus.events import SigningForbidden
 from chandlery.node.consensus.messages import (
@@ -32,7 +32,7 @@ from chandlery.node.consensus.messages import (
     RoundChangeMessage,
 )
 from chandlery.node.consensus.safety import SafetyRecord
-from chandlery.node.driver.context import Context, Requests
+from chandlery.node.driver.context import DriverContext, PendingRequests
 from chandlery.node.driver.loop import RefusedForSafety
 from chandlery.node.gossip.messages import (
     MAX_OBSERVED_SIGNATURES,
@@ -45,27 +45,27 @@ from chandlery.node.gossip.messages import (
 from chandlery.node.primitives.types import Address, Hash32
 
 MAX_OBSERVED_VALIDATORS = 128
-KEPT_HEIGHTS = 16
-COLLECT_EVERY_MS = 1_000
+RETAINED_HEIGHTS = 16
+COLLECT_RETRY_MS = 1_000
 """Retry interval of a startup request (CollectSignatures) in which a validator asks the
 network for its own earlier signatures. The request is repeated until a quorum has
 answered.
 """
-UNSEEN_HEIGHTS = 2
+MAX_SIGNED_HEIGHTS_AHEAD = 2
 """How far above a quorum's newest block a validator may have signed.
 
 To sign at height H, it needed block H - 1, whose sealers had all stored block H - 2.
 Any quorum includes one of those sealers.
 """
-MAX_FOUND = 64
+MAX_CHECKED_MESSAGES = 64
 """Maximum size of the cache of already checked messages.
 
 This node checks its log of signed messages against the copies that its peers hold.
 Every peer returns the same messages, so the cache avoids verifying each one repeatedly.
 """
 
-LONG = (ProposalMessage, RoundChangeMessage)
-Key = tuple[int, int, int]  # A key is (height, round, message code).
+LARGE_MESSAGE_TYPES = (ProposalMessage, RoundChangeMessage)
+MessageKey = tuple[int, int, int]  # A key is (height, round, message code).
 log = logging.getLogger(__name__)
 
 
@@ -73,37 +73,43 @@ class ObservedSignatures:
     """The newest messages of each validator, which are served to peers on request."""
 
     def __init__(self) -> None:
-        self._messages: dict[Address, dict[Key, Message]] = {}
+        self._messages: dict[Address, dict[MessageKey, Message]] = {}
 
-    def note(self, message: Message) -> None:
+    def record_message(self, message: Message) -> None:
         """Store a validator's message, and discard that validator's messages from lower
         heights.
         """
         author, payload = message.signed.author, message.signed.payload
         key = payload.height, payload.round, int(payload.code)
-        held = self._messages.get(author)
-        if held is None:
+        by_author = self._messages.get(author)
+        if by_author is None:
             if len(self._messages) >= MAX_OBSERVED_VALIDATORS:
                 return
-            held = self._messages[author] = {}
+            by_author = self._messages[author] = {}
         # All stored messages of a validator have the same height.
-        newest = next(iter(held))[0] if held else key[0]
+        newest = next(iter(by_author))[0] if by_author else key[0]
         if key[0] < newest:
             return
         if key[0] > newest:
-            held.clear()
-        held[key] = _bare(message) if isinstance(message, LONG) else message
-        if len(held) > MAX_OBSERVED_SIGNATURES:
-            del held[min(held)]
+            by_author.clear()
+        by_author[key] = (
+            _without_attachments(message)
+            if isinstance(message, LARGE_MESSAGE_TYPES)
+            else message
+        )
+        if len(by_author) > MAX_OBSERVED_SIGNATURES:
+            del by_author[min(by_author)]
 
-    def answer(self, request: GetSignatures) -> Signatures:
+    def response_for(self, request: GetSignatures) -> Signatures:
         """Return the stored messages of the requested validator."""
-        held = self._messages.get(request.validator, {})
-        messages = tuple(codec.encode_message(held[key]) for key in sorted(held))
+        by_author = self._messages.get(request.validator, {})
+        messages = tuple(
+            codec.encode_message(by_author[key]) for key in sorted(by_author)
+        )
         return Signatures(request.request_id, messages)
 
 
-class OwnSignatures:
+class OwnSignatureChecker:
     """Checks that this node's log of signed messages is complete.
 
     It asks the peers for messages that carry this node's signature. If one of those
@@ -112,7 +118,7 @@ class OwnSignatures:
 
     def __init__(
         self,
-        context: Context,
+        context: DriverContext,
         on_enough: Callable[[], None],
         collect: Callable[[], Awaitable[CollectedSignatures]] | None = None,
     ) -> None:
@@ -121,20 +127,20 @@ class OwnSignatures:
         connection to this node.
         """
         self._context = context
-        self._on_enough = on_enough
+        self._on_confirmed = on_enough
         self._collect = collect
-        self._known: dict[Key, Hash32 | None] = {}
-        self._found: dict[bytes, None] = {}
-        self._asked: dict[Address, int] = {}
-        self._answered: dict[Address, None] = {}
-        self._reported: dict[Address, int] = {}
+        self._logged_digests: dict[MessageKey, Hash32 | None] = {}
+        self._checked_messages: dict[bytes, None] = {}
+        self._pending_requests: dict[Address, int] = {}
+        self._responded_peers: dict[Address, None] = {}
+        self._lowest_reported_heights: dict[Address, int] = {}
         """The lowest height that each peer has reported since this node started."""
         self._sign_above = 0
-        self._explained = context.ports.safety.load().sign_above
+        self._excused_height = context.ports.safety.load().sign_above
         """The height up to which the chain may hold signatures that the log lacks."""
         self._request_id = 0
-        self._alarm = context.alarm(self._on_due)
-        self._collect_alarm = context.alarm(self._on_collect_due)
+        self._timer = context.create_timer(self._on_timer)
+        self._collect_timer = context.create_timer(self._on_collect_timer)
 
     @property
     def is_confirmed(self) -> bool:
@@ -143,23 +149,28 @@ class OwnSignatures:
         they reported. Always True for a non-validator.
         """
         validators = self._context.head.validators
-        own = self._context.ports.signer.address
-        if own not in validators:
+        own_address = self._context.ports.signer.address
+        if own_address not in validators:
             return True
-        heights = {p: h for p, h in self._reported.items() if p in validators}
+        heights = {
+            p: h for p, h in self._lowest_reported_heights.items() if p in validators
+        }
         # A validator that answered through a relay reports no height of its own.
         lowest = min(heights.values(), default=self._context.height + 1)
         reached = sum(
             peer in validators and heights.get(peer, lowest) <= self._context.height
-            for peer in self._answered
+            for peer in self._responded_peers
         )
         return reached + 1 >= validators.quorum
 
     def on_status(self, peer: Address, status: Status) -> None:
         """Record the lowest height that a peer reports, so a false one is not kept."""
-        if peer not in self._reported or status.height < self._reported[peer]:
-            self._reported[peer] = status.height
-            self._on_answered(())
+        if (
+            peer not in self._lowest_reported_heights
+            or status.height < self._lowest_reported_heights[peer]
+        ):
+            self._lowest_reported_heights[peer] = status.height
+            self._on_peers_responded(())
 
     def check_chain(self) -> None:
         """Forbid signing if this node proposed or sealed a final block above the newest
@@ -168,11 +179,13 @@ class OwnSignatures:
         A sole validator is exempt, because no other validator could continue the chain.
         """
         context, state = self._context, self._context.ports.safety.load()
-        signed = context.participation.in_chain.get(context.ports.signer.address, 0)
-        is_outdated = signed > max(self._explained, state.height)
+        signed = context.participation.last_final_height.get(
+            context.ports.signer.address, 0
+        )
+        is_outdated = signed > max(self._excused_height, state.height)
         if is_outdated and state.can_sign and len(context.head.validators) > 1:
-            self._explained = context.height + UNSEEN_HEIGHTS
-            self._forbid(self._explained)
+            self._excused_height = context.height + MAX_SIGNED_HEIGHTS_AHEAD
+            self._forbid_signing(self._excused_height)
 
     def start(self) -> None:
         """Load the local log of signed messages, and ask all peers for the messages
@@ -180,57 +193,57 @@ class OwnSignatures:
         """
         state = self._context.ports.safety.load()
         self._sign_above = state.sign_above
-        self.note(state.records)
-        self._on_due()
+        self.record_signed(state.records)
+        self._on_timer()
         if state.can_sign and not self.is_confirmed:
-            self._collect_later()
+            self._schedule_collection()
 
-    def note(self, records: Sequence[SafetyRecord]) -> None:
+    def record_signed(self, records: Sequence[SafetyRecord]) -> None:
         """Record messages that this node is about to sign, or that its log contains."""
         for record in records:
             key = (record.height, record.round, int(record.code))
-            self._known[key] = record.digest
+            self._logged_digests[key] = record.digest
         if records:
-            oldest = records[-1].height - KEPT_HEIGHTS
-            while (first := next(iter(self._known)))[0] < oldest:
-                del self._known[first]
+            oldest = records[-1].height - RETAINED_HEIGHTS
+            while (first := next(iter(self._logged_digests)))[0] < oldest:
+                del self._logged_digests[first]
 
     def on_connected(self, peer: Address) -> None:
         """Ask a newly connected peer for messages signed with this node's key."""
         if self._context.ports.safety.load().can_sign:
-            self._ask(peer)
+            self._request_signatures(peer)
 
     def on_disconnected(self, peer: Address) -> None:
         """Forget the pending request to a disconnected peer."""
-        self._asked.pop(peer, None)
+        self._pending_requests.pop(peer, None)
         if peer not in self._context.head.validators:
-            self._answered.pop(peer, None)
-            self._reported.pop(peer, None)
+            self._responded_peers.pop(peer, None)
+            self._lowest_reported_heights.pop(peer, None)
 
     def on_signatures(self, peer: Address, answer: Signatures) -> None:
         """Handle a peer's response to the request for this node's earlier signatures.
         Check that each returned message is in the local log of signed messages.
         """
-        if self._asked.get(peer) != answer.request_id:
+        if self._pending_requests.get(peer) != answer.request_id:
             # The response was not requested, or a newer request has replaced it.
             return
-        del self._asked[peer]
-        if self._check(peer, answer.messages):
-            self._on_answered([peer])
+        del self._pending_requests[peer]
+        if self._check_against_log(peer, answer.messages):
+            self._on_peers_responded([peer])
 
-    def _on_answered(self, peers: Sequence[Address]) -> None:
-        self._answered.update(dict.fromkeys(peers))
+    def _on_peers_responded(self, peers: Sequence[Address]) -> None:
+        self._responded_peers.update(dict.fromkeys(peers))
         if self.is_confirmed:
-            self._on_enough()
+            self._on_confirmed()
 
-    def _check(self, peer: Address, messages: Sequence[bytes]) -> bool:
+    def _check_against_log(self, peer: Address, messages: Sequence[bytes]) -> bool:
         """Forbid signing if one of `messages` has this node's signature but is missing
         from the local log of signed messages. Return False if a message is malformed.
         """
         context = self._context
         heights = []
         for raw in messages[:MAX_OBSERVED_SIGNATURES]:
-            if raw in self._found:
+            if raw in self._checked_messages:
                 continue
             try:
                 message = codec.decode_message(
@@ -239,31 +252,33 @@ class OwnSignatures:
             except codec.MessageInvalid as error:
                 context.ports.network.report(peer, f"Signatures: {error}")
                 return False
-            if self._is_lacking(message):
+            if self._is_missing_from_log(message):
                 heights.append(message.signed.payload.height)
             else:
-                self._keep_found(raw)
+                self._remember_checked(raw)
         if heights:
-            self._forbid(max(heights) + 1)
+            self._forbid_signing(max(heights) + 1)
         return True
 
-    def _keep_found(self, raw: bytes) -> None:
-        if len(self._found) >= MAX_FOUND:
-            del self._found[next(iter(self._found))]
-        self._found[raw] = None
+    def _remember_checked(self, raw: bytes) -> None:
+        if len(self._checked_messages) >= MAX_CHECKED_MESSAGES:
+            del self._checked_messages[next(iter(self._checked_messages))]
+        self._checked_messages[raw] = None
 
-    def _is_lacking(self, message: Message) -> bool:
+    def _is_missing_from_log(self, message: Message) -> bool:
         if message.signed.author != self._context.ports.signer.address:
             return False
-        key = _key_of(message)
-        oldest = min(self._known)[0] if self._known else 0
+        key = _message_key(message)
+        oldest = min(self._logged_digests)[0] if self._logged_digests else 0
         if key[0] < oldest:
             # The message is older than the log entries kept here, so it cannot be
             # checked.
             return False
-        return key not in self._known or self._known[key] != _digest_of(message)
+        return key not in self._logged_digests or self._logged_digests[
+            key
+        ] != _message_digest(message)
 
-    def _forbid(self, height: int) -> None:
+    def _forbid_signing(self, height: int) -> None:
         if height <= self._sign_above:
             # Signing up to this height is already forbidden, either by an earlier check
             # or when a lost log was replaced.
@@ -276,45 +291,45 @@ class OwnSignatures:
             "sign up to height %d",
             height,
         )
-        self._context.post(SigningForbidden(self._context.now_ms, height))
-        self._context.tasks.spawn(self._make_durable(height))
+        self._context.post_event(SigningForbidden(self._context.now_ms, height))
+        self._context.tasks.spawn(self._persist_signing_ban(height))
 
-    async def _make_durable(self, height: int) -> None:
+    async def _persist_signing_ban(self, height: int) -> None:
         safety = self._context.ports.safety
-        await self._context.write(lambda: safety.forbid(height))
+        await self._context.write_durably(lambda: safety.forbid_signing(height))
 
-    def _on_due(self) -> None:
+    def _on_timer(self) -> None:
         context = self._context
         if not context.ports.safety.load().can_sign:
             return
         for peer in context.ports.network.peers():
-            self._ask(peer.address)
-        self._alarm.set(context.now_ms + context.settings.signature_check_ms)
+            self._request_signatures(peer.address)
+        self._timer.set(context.now_ms + context.settings.signature_check_ms)
 
-    def _collect_later(self) -> None:
-        self._collect_alarm.set(self._context.now_ms + COLLECT_EVERY_MS)
+    def _schedule_collection(self) -> None:
+        self._collect_timer.set(self._context.now_ms + COLLECT_RETRY_MS)
 
-    def _on_collect_due(self) -> None:
+    def _on_collect_timer(self) -> None:
         if self._collect is not None and not self.is_confirmed:
-            self._context.tasks.spawn(self._ask_beyond(self._collect))
+            self._context.tasks.spawn(self._collect_from_network(self._collect))
 
-    async def _ask_beyond(
+    async def _collect_from_network(
         self, collect: Callable[[], Awaitable[CollectedSignatures]]
     ) -> None:
-        found = await collect()
-        self._check(self._context.ports.signer.address, found.messages)
-        self._on_answered(found.witnesses)
-        self._collect_later()
+        witnesses = await collect()
+        self._check_against_log(self._context.ports.signer.address, witnesses.messages)
+        self._on_peers_responded(witnesses.witnesses)
+        self._schedule_collection()
 
-    def _ask(self, peer: Address) -> None:
+    def _request_signatures(self, peer: Address) -> None:
         self._request_id += 1
-        self._asked[peer] = self._request_id
-        own = self._context.ports.signer.address
-        question = GetSignatures(self._request_id, own)
-        self._context.ports.network.send(peer, question)
+        self._pending_requests[peer] = self._request_id
+        own_address = self._context.ports.signer.address
+        request = GetSignatures(self._request_id, own_address)
+        self._context.ports.network.send(peer, request)
 
 
-def _bare(message: Message) -> Message:
+def _without_attachments(message: Message) -> Message:
     """Return a copy of the message without its transaction hashes and justification.
     The signature can still be verified, and a full PROPOSAL can take a megabyte.
     """
@@ -325,25 +340,25 @@ def _bare(message: Message) -> Message:
     return message
 
 
-def _key_of(message: Message) -> Key:
+def _message_key(message: Message) -> MessageKey:
     payload = message.signed.payload
     return payload.height, payload.round, int(payload.code)
 
 
-def _digest_of(message: Message) -> Hash32 | None:
+def _message_digest(message: Message) -> Hash32 | None:
     payload = message.signed.payload
     if isinstance(payload, RoundChange):
         return payload.prepared_digest
     return payload.digest
 
 
-WAIT_MS = 4_000
+COLLECT_TIMEOUT_MS = 4_000
 """Time limit for collecting this node's earlier signatures from the network.
 
 The request is forwarded from peer to peer. Direct peers get half of this time to
 answer, and each further hop halves the time again.
 """
-MIN_WAIT_MS = 50
+MIN_COLLECT_TIMEOUT_MS = 50
 """Minimum time that a peer must be given to answer a CollectSignatures request. With
 less time left, the request is not forwarded.
 """
@@ -357,7 +372,7 @@ class SignatureCollector:
     """Forwards a validator's request for its own earlier signatures through the
     network.
 
-    A starting validator needs answers from a quorum (`OwnSignatures`), but may be
+    A starting validator needs answers from a quorum (`OwnSignatureChecker`), but may be
     connected to fewer validators than that. So each receiver forwards the request to
     the validators that have not been asked yet, and returns their answers with its own.
     Each hop waits half as long as the previous one, so an unresponsive node does not
@@ -368,90 +383,94 @@ class SignatureCollector:
     Harm therefore requires two faulty validators.
     """
 
-    def __init__(self, context: Context, observed: ObservedSignatures) -> None:
+    def __init__(self, context: DriverContext, observed: ObservedSignatures) -> None:
         self._context = context
-        self._observed = observed
+        self._observed_signatures = observed
         settings, network = context.settings, context.ports.network
-        self.requests = Requests[CollectedSignatures](
+        self.requests = PendingRequests[CollectedSignatures](
             network, settings.request_timeout_ms
         )
-        self._serving: dict[Address, None] = {}
-        self._forwards: dict[Address, TokenBucket] = {}
+        self._requests_in_progress: dict[Address, None] = {}
+        self._forward_limiters: dict[Address, TokenBucket] = {}
 
-    def on_question(self, peer: Address, question: CollectSignatures) -> None:
+    def on_request(self, peer: Address, question: CollectSignatures) -> None:
         """Serve a peer's request to collect a validator's signatures. Only validators
         may ask, and a request is ignored while the same peer's previous one is still
         being served.
         """
         validators = self._context.head.validators
-        if peer in validators and peer not in self._serving:
-            self._serving[peer] = None
+        if peer in validators and peer not in self._requests_in_progress:
+            self._requests_in_progress[peer] = None
             self._context.tasks.spawn(self._serve(peer, question))
 
-    async def own(self) -> CollectedSignatures:
+    async def collect_own(self) -> CollectedSignatures:
         """Collect this validator's signatures from all reachable validators."""
-        own = self._context.ports.signer.address
-        witnesses = await self._collect(own, (own,), WAIT_MS)
-        known = self._observed.answer(GetSignatures(0, own))
-        return CollectedSignatures(0, tuple(witnesses), known.messages)
+        own_address = self._context.ports.signer.address
+        witnesses = await self._collect(own_address, (own_address,), COLLECT_TIMEOUT_MS)
+        observed = self._observed_signatures.response_for(GetSignatures(0, own_address))
+        return CollectedSignatures(0, tuple(witnesses), observed.messages)
 
     async def _collect(
-        self, validator: Address, asked: tuple[Address, ...], wait_ms: int
+        self, validator: Address, already_asked: tuple[Address, ...], wait_ms: int
     ) -> list[Address]:
         """Ask the connected validators for the latest messages signed by `validator`,
-        and store those messages. Skip the validators in `asked`. Return the validators
-        that answered.
+        and store those messages. Skip the validators in `already_asked`. Return the
+        validators that answered.
         """
         network, validators = self._context.ports.network, self._context.head.validators
         connected = [peer.address for peer in network.peers()]
-        peers = [p for p in connected if p in validators and p not in asked]
+        peers = [p for p in connected if p in validators and p not in already_asked]
         left_ms = wait_ms // 2
-        if not peers or left_ms < MIN_WAIT_MS:
+        if not peers or left_ms < MIN_COLLECT_TIMEOUT_MS:
             return []
         # `asked` comes from a peer. Passed on as it is, it could exceed the frame's
         # limit, for which the next receiver would penalize this node.
-        everyone = tuple(a for a in dict.fromkeys((*asked, *peers)) if a in validators)
+        asked_validators = tuple(
+            a for a in dict.fromkeys((*already_asked, *peers)) if a in validators
+        )
         answers = await asyncio.gather(
             *(
-                self.requests.ask(
+                self.requests.request(
                     peer,
                     lambda number: CollectSignatures(
-                        number, validator, everyone, left_ms
+                        number, validator, asked_validators, left_ms
                     ),
                     left_ms,
                 )
                 for peer in peers
             )
         )
-        found: dict[Address, None] = {}
+        witnesses: dict[Address, None] = {}
         for peer, answer in zip(peers, answers, strict=True):
-            if answer is not None and self._keep(peer, answer):
-                found.update(dict.fromkeys(answer.witnesses))
-        return [witness for witness in found if witness in validators]
+            if answer is not None and self._store_response(peer, answer):
+                witnesses.update(dict.fromkeys(answer.witnesses))
+        return [witness for witness in witnesses if witness in validators]
 
-    async def _serve(self, peer: Address, question: CollectSignatures) -> None:
-        own, validator = self._context.ports.signer.address, question.validator
+    async def _serve(self, peer: Address, request: CollectSignatures) -> None:
+        own_address, validator = self._context.ports.signer.address, request.validator
         try:
-            asked = (*question.asked, own, validator)
-            wait_ms = question.wait_ms if self._may_forward(peer) else 0
-            found = await self._collect(validator, asked, wait_ms)
-            witnesses = [w for w in found if w not in (own, peer)]
+            already_asked = (*request.asked, own_address, validator)
+            wait_ms = request.wait_ms if self._may_forward(peer) else 0
+            responders = await self._collect(validator, already_asked, wait_ms)
+            witnesses = [w for w in responders if w not in (own_address, peer)]
         finally:
-            del self._serving[peer]
-        known = self._observed.answer(GetSignatures(question.request_id, validator))
+            del self._requests_in_progress[peer]
+        observed = self._observed_signatures.response_for(
+            GetSignatures(request.request_id, validator)
+        )
         answer = CollectedSignatures(
-            question.request_id, (own, *witnesses), known.messages
+            request.request_id, (own_address, *witnesses), observed.messages
         )
         self._context.ports.network.send(peer, answer)
 
     def _may_forward(self, peer: Address) -> bool:
-        if peer not in self._forwards:
-            self._forwards[peer] = TokenBucket(
+        if peer not in self._forward_limiters:
+            self._forward_limiters[peer] = TokenBucket(
                 FORWARDS_PER_S, FORWARDS_BURST, lambda: self._context.now_ms / 1000
             )
-        return self._forwards[peer].take()
+        return self._forward_limiters[peer].try_take()
 
-    def _keep(self, peer: Address, answer: CollectedSignatures) -> bool:
+    def _store_response(self, peer: Address, answer: CollectedSignatures) -> bool:
         """Store the messages of a response. Return False if one is invalid."""
         ports = self._context.ports
         for raw in answer.messages:
@@ -463,7 +482,7 @@ class SignatureCollector:
                 ports.network.report(peer, f"CollectedSignatures: {error}")
                 return False
             if message.signed.author in self._context.head.validators:
-                self._observed.note(message)
+                self._observed_signatures.record_message(message)
         return True
 
 
@@ -477,14 +496,14 @@ STALLED_ROUNDS = 4
 """The chain counts as stalled once a block is overdue by this many round timeouts."""
 
 
-class TooManyLost(RefusedForSafety):
+class TooManyLostSafetyLogs(RefusedForSafety):
     """More validators have lost their safety logs (their on-disk lists of signed
     messages) than QBFT tolerates. They sign nothing until their operators run
     `chandlery recover`.
     """
 
 
-class LostLogs:
+class LostLogMonitor:
     """Stops this node if too many validators, including itself, have lost their safety
     logs (their on-disk lists of signed messages).
 
@@ -499,60 +518,66 @@ class LostLogs:
     validator set may be outdated, and a peer's report of a lost log may be false.
     """
 
-    def __init__(self, context: Context, refuse: Callable[[Exception], None]) -> None:
+    def __init__(
+        self, context: DriverContext, refuse: Callable[[Exception], None]
+    ) -> None:
         self._context = context
-        self._refuse = refuse
-        self._lost: dict[Address, None] = {}
-        self._alarm = context.alarm(self._on_due)
+        self._stop_node = refuse
+        self._lost_validators: dict[Address, None] = {}
+        self._timer = context.create_timer(self._on_timer)
         self._since_ms: int | None = None
         """The time since which too many logs have been lost."""
 
     def start(self) -> None:
         """Begin the periodic check if this node has lost its safety log."""
         if not self._context.ports.safety.load().can_sign:
-            self._on_due()
+            self._on_timer()
 
     def on_status(self, peer: Address, status: Status) -> None:
         """Record from a peer's status message whether the peer still has its log of
         signed messages.
         """
         if status.has_log:
-            self._lost.pop(peer, None)
+            self._lost_validators.pop(peer, None)
         elif peer in self._context.head.validators:
-            self._lost[peer] = None
+            self._lost_validators[peer] = None
 
     @property
-    def lost(self) -> tuple[Address, ...]:
+    def lost_log_validators(self) -> tuple[Address, ...]:
         """Return the validators that have lost their log of signed messages."""
         validators = self._context.head.validators
-        return tuple(peer for peer in self._lost if peer in validators)
+        return tuple(peer for peer in self._lost_validators if peer in validators)
 
-    def _count(self) -> int:
+    def _count_lost(self) -> int:
         """Count the validators that have lost their log of signed messages, including
         this node. Return 0 if this node still has its log or is not a validator.
         """
         context = self._context
-        own, validators = context.ports.signer.address, context.head.validators
-        if context.ports.safety.load().can_sign or own not in validators:
+        own_address, validators = context.ports.signer.address, context.head.validators
+        if context.ports.safety.load().can_sign or own_address not in validators:
             return 0
-        return 1 + sum(peer in validators for peer in self._lost if peer != own)
+        return 1 + sum(
+            peer in validators for peer in self._lost_validators if peer != own_address
+        )
 
-    def _is_too_many(self) -> bool:
-        return self._count() > faulty_max(len(self._context.head.validators))
+    def _has_too_many_lost(self) -> bool:
+        return self._count_lost() > max_faulty(len(self._context.head.validators))
 
     def _has_caught_up(self) -> bool:
         context = self._context
         peers, validators = context.ports.network.peers(), context.head.validators
         # The other validators that lost their logs may have exited already.
-        is_heard = bool(self.lost) or any(p.address in validators for p in peers)
+        sees_validator = bool(self.lost_log_validators) or any(
+            p.address in validators for p in peers
+        )
         is_behind = any(peer.height > context.height for peer in peers)
-        return (is_heard or len(validators) == 1) and not is_behind
+        return (sees_validator or len(validators) == 1) and not is_behind
 
-    def _on_due(self) -> None:
+    def _on_timer(self) -> None:
         context = self._context
         interval_ms = context.settings.status_interval_ms
-        self._alarm.set(context.now_ms + interval_ms)
-        if not (self._is_too_many() and self._has_caught_up()):
+        self._timer.set(context.now_ms + interval_ms)
+        if not (self._has_too_many_lost() and self._has_caught_up()):
             self._since_ms = None
         elif self._since_ms is None:
             self._since_ms = context.now_ms
@@ -569,11 +594,11 @@ class LostLogs:
 
     def _exit(self) -> None:
         validators = self._context.head.validators
-        self._refuse(
-            TooManyLost(
-                f"{self._count()} of {len(validators)} validators, including this "
+        self._stop_node(
+            TooManyLostSafetyLogs(
+                f"{self._count_lost()} of {len(validators)} validators, including this "
                 "one, have no safety log of their own; at most "
-                f"{faulty_max(len(validators))} may lack it, so consensus is unsafe. "
+                f"{max_faulty(len(validators))} may lack it, so consensus is unsafe. "
                 "Stop all nodes, find the highest block that any of them holds "
                 "(`chandlery status`), then run `chandlery recover NODE_DIR --above "
                 "HEIGHT` with that height for each node that lost its log. If "

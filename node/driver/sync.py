@@ -4,17 +4,17 @@ import logging
 from dataclasses import replace
 
 from chandlery.node.chain.binding import BodyMismatch
-from chandlery.node.chain.validators import faulty_max
-from chandlery.node.driver.commits import Commits
-from chandlery.node.driver.context import Context
+from chandlery.node.chain.validators import max_faulty
+from chandlery.node.driver.commits import BlockCommitter
+from chandlery.node.driver.context import DriverContext
 from chandlery.node.gossip.catch_up import (
-    Apply,
-    Ask,
-    CatchUp,
+    ApplyBlock,
+    BlockSync,
     CertifiedBlock,
-    Checks,
+    RequestBlocks,
     SyncEffect,
     SyncLimits,
+    VerificationContext,
 )
 from chandlery.node.gossip.messages import (
     Blocks,
@@ -25,11 +25,11 @@ from chandlery.node.primitives.types import Address
 
 log = logging.getLogger(__name__)
 
-STATUS_INTERVALS = 5
+MAX_STATUS_AGE_INTERVALS = 5
 """Maximum age of a peer's status message, in status intervals. Older messages are
 ignored when this node checks whether it has the network's newest block.
 """
-OVERDUE_PERIODS = 3
+HEAD_OVERDUE_PERIODS = 3
 """If this node's newest block is older than this number of empty block periods, the
 network is assumed to have a newer block.
 """
@@ -40,18 +40,18 @@ class SyncRunner:
     requests to peers and commits the downloaded blocks.
     """
 
-    def __init__(self, context: Context, commits: Commits) -> None:
+    def __init__(self, context: DriverContext, commits: BlockCommitter) -> None:
         self._context = context
-        self._commits = commits
+        self._committer = commits
         settings = context.settings
-        self.machine = CatchUp(
+        self.state_machine = BlockSync(
             context.head.header,
             context.head.validators,
-            Checks(context.domain, context.ports.verifier, context.rules),
+            VerificationContext(context.domain, context.ports.verifier, context.rules),
             SyncLimits(settings.sync_grace_ms, settings.sync_timeout_ms),
         )
-        self._alarm = context.alarm(self._on_due)
-        self._reported: dict[Address, tuple[int, int]] = {}
+        self._timer = context.create_timer(self._on_timer)
+        self._reported_heights: dict[Address, tuple[int, int]] = {}
         """For each connected peer, the block height in its last status message and the
         time at which that message arrived.
         """
@@ -70,34 +70,40 @@ class SyncRunner:
           block.
         """
         context = self._context
-        if self.is_syncing() or self.target() > self._level_height:
+        if self.is_syncing() or self.target() > self._in_sync_height:
             return False
-        if self._is_level_with_quorum():
+        if self._is_in_sync_with_quorum():
             return True
-        peers = self._level_peers()
+        peers = self._in_sync_peers()
         has_validator = any(peer in context.head.validators for peer in peers)
         follows_validator = has_validator and not context.is_validator
-        is_fed = bool(peers) and (context.has_new_block or follows_validator)
-        return is_fed and self._is_head_recent()
+        gets_blocks = bool(peers) and (context.has_new_block or follows_validator)
+        return gets_blocks and self._is_head_recent()
 
     def target(self) -> int:
         """Return the highest plausible height of the network."""
-        proven = self._context.height + int(self.machine.is_applying)
-        return max([proven, *self._claims_ahead().values()])
+        proven = self._context.height + int(self.state_machine.is_applying)
+        return max([proven, *self._credible_heights_ahead().values()])
 
     def is_syncing(self) -> bool:
         """Return whether this node downloads missing blocks, or cannot get them."""
-        is_downloading = self.machine.is_active and self.target() > self._context.height
+        is_downloading = (
+            self.state_machine.is_active and self.target() > self._context.height
+        )
         return is_downloading or self.needs_snapshot()
 
     def needs_snapshot(self) -> bool:
         """Return whether peers are ahead, but none of them has the next block."""
-        if self.machine.is_applying or not self._claims_ahead():
+        if self.state_machine.is_applying or not self._credible_heights_ahead():
             return False
-        ahead = [p for p, h in self._heights().items() if h > self._context.height]
-        return all(map(self.machine.lacks_next, ahead))
+        ahead = [
+            p
+            for p, h in self._recent_peer_heights().items()
+            if h > self._context.height
+        ]
+        return all(map(self.state_machine.lacks_next_block, ahead))
 
-    def _claims_ahead(self) -> dict[Address, int]:
+    def _credible_heights_ahead(self) -> dict[Address, int]:
         """Return the heights above this node's that no better source contradicts.
 
         Blocks are requested from any peer that claims to have them. But the node's
@@ -105,7 +111,7 @@ class SyncRunner:
         implausible, and those of inbound followers if a validator or a dialled peer
         reports a height.
         """
-        context, heights = self._context, self._heights()
+        context, heights = self._context, self._recent_peer_heights()
         preferred = {
             peer.address: heights[peer.address]
             for peer in context.ports.network.peers()
@@ -114,8 +120,8 @@ class SyncRunner:
         }
         if self._is_lead_implausible(preferred):
             return {}
-        if not self.machine.is_applying:
-            if self._is_level_with_quorum():
+        if not self.state_machine.is_applying:
+            if self._is_in_sync_with_quorum():
                 return {}
             heights = preferred or heights
         return {peer: at for peer, at in heights.items() if at > context.height}
@@ -128,34 +134,44 @@ class SyncRunner:
         counts against another validator's.
         """
         validators = self._context.head.validators
-        level = [peer for peer, at in heights.items() if at <= self._level_height]
+        level = [peer for peer, at in heights.items() if at <= self._in_sync_height]
         ahead = sum(peer in validators and peer not in level for peer in heights)
         is_contradicted = any(peer in validators or not ahead for peer in level)
-        is_fed = self._context.has_new_block and self._is_head_recent()
-        return is_fed and is_contradicted and ahead <= faulty_max(len(validators))
+        gets_blocks = self._context.has_new_block and self._is_head_recent()
+        return gets_blocks and is_contradicted and ahead <= max_faulty(len(validators))
 
-    def _is_level_with_quorum(self) -> bool:
+    def _is_in_sync_with_quorum(self) -> bool:
         """Return whether a quorum of validators reports no newer block."""
         context, validators = self._context, self._context.head.validators
-        others = sum(peer in validators for peer in self._level_peers())
+        others = sum(peer in validators for peer in self._in_sync_peers())
         # A sole validator that has lost its data may not know of later validators.
-        is_sure = others > 0 or context.ports.safety.load().can_sign
-        return others + int(context.is_validator and is_sure) >= validators.quorum
+        is_confirmed = others > 0 or context.ports.safety.load().can_sign
+        return others + int(context.is_validator and is_confirmed) >= validators.quorum
 
-    def _level_peers(self) -> list[Address]:
-        return [p for p, at in self._heights().items() if at <= self._level_height]
+    def _in_sync_peers(self) -> list[Address]:
+        return [
+            p
+            for p, at in self._recent_peer_heights().items()
+            if at <= self._in_sync_height
+        ]
 
     @property
-    def _level_height(self) -> int:
+    def _in_sync_height(self) -> int:
         # Allow peers to be one block ahead while the chain is growing, because some
         # peer always commits each block a moment before this node does.
         return self._context.height + int(self._context.has_new_block)
 
-    def _heights(self) -> dict[Address, int]:
+    def _recent_peer_heights(self) -> dict[Address, int]:
         """Return the heights that the connected peers have reported recently."""
-        max_age_ms = STATUS_INTERVALS * self._context.settings.status_interval_ms
+        max_age_ms = (
+            MAX_STATUS_AGE_INTERVALS * self._context.settings.status_interval_ms
+        )
         since_ms = self._context.now_ms - max_age_ms
-        return {p: at for p, (at, at_ms) in self._reported.items() if at_ms >= since_ms}
+        return {
+            p: at
+            for p, (at, at_ms) in self._reported_heights.items()
+            if at_ms >= since_ms
+        }
 
     def _is_head_recent(self) -> bool:
         """Return whether this node's newest block is recent.
@@ -165,7 +181,7 @@ class SyncRunner:
         """
         context, consensus = self._context, self._context.consensus
         age_s = context.ports.clock.wall_s() - context.head.header.timestamp
-        periods_s = OVERDUE_PERIODS * consensus.empty_block_period_ms / 1000
+        periods_s = HEAD_OVERDUE_PERIODS * consensus.empty_block_period_ms / 1000
         return age_s <= periods_s + consensus.max_clock_drift_s
 
     def resume(self) -> None:
@@ -173,12 +189,14 @@ class SyncRunner:
         that apply to the next block.
         """
         head, now_ms = self._context.head, self._context.now_ms
-        if self.machine.checks.rules is not (rules := self._context.rules):
-            self.machine.checks = replace(self.machine.checks, rules=rules)
-        self.machine.limits = self._limits()
-        self._perform(self.machine.on_head(head.header, head.validators, now_ms))
+        if self.state_machine.checks.rules is not (rules := self._context.rules):
+            self.state_machine.checks = replace(self.state_machine.checks, rules=rules)
+        self.state_machine.limits = self._sync_limits()
+        self._perform_effects(
+            self.state_machine.on_head(head.header, head.validators, now_ms)
+        )
 
-    def _limits(self) -> SyncLimits:
+    def _sync_limits(self) -> SyncLimits:
         """Return the timeouts for block sync.
 
         A node that receives the validators' votes normally commits each block by
@@ -186,11 +204,11 @@ class SyncRunner:
         requesting a block. Any other node requests new blocks immediately.
         """
         settings = self._context.settings
-        hears_quorum = self._context.is_validator or self._follows_quorum()
+        hears_quorum = self._context.is_validator or self._is_linked_to_all_validators()
         grace_ms = settings.sync_grace_ms if hears_quorum else 0
         return SyncLimits(grace_ms, settings.sync_timeout_ms)
 
-    def _follows_quorum(self) -> bool:
+    def _is_linked_to_all_validators(self) -> bool:
         """Return whether this non-validator is connected to every validator.
 
         Only then does it receive every PROPOSAL, because the validators take turns to
@@ -203,46 +221,56 @@ class SyncRunner:
     def on_status(self, peer: Address, status: Status) -> None:
         """Handle the height that a peer reports."""
         now_ms = self._context.now_ms
-        self._reported[peer] = status.height, now_ms
-        if self.machine.concerns(peer, status.height):
-            self._perform(self.machine.on_status(peer, status.height, now_ms))
+        self._reported_heights[peer] = status.height, now_ms
+        if self.state_machine.is_status_relevant(peer, status.height):
+            self._perform_effects(
+                self.state_machine.on_status(peer, status.height, now_ms)
+            )
 
     def on_oldest(self, peer: Address, oldest: OldestBlock) -> None:
         """Handle a peer's announcement of its oldest block."""
-        self._perform(self.machine.on_oldest(peer, oldest.height, self._context.now_ms))
+        self._perform_effects(
+            self.state_machine.on_oldest(peer, oldest.height, self._context.now_ms)
+        )
 
     def on_blocks(self, peer: Address, answer: Blocks) -> None:
         """Handle a peer's response to a block request."""
-        self._perform(self.machine.on_blocks(peer, answer, self._context.now_ms))
+        self._perform_effects(
+            self.state_machine.on_blocks(peer, answer, self._context.now_ms)
+        )
 
     def on_disconnected(self, peer: Address) -> None:
         """Forget a disconnected peer, and send its unanswered block request to another
         peer.
         """
-        self._reported.pop(peer, None)
-        self._perform(self.machine.on_disconnected(peer, self._context.now_ms))
+        self._reported_heights.pop(peer, None)
+        self._perform_effects(
+            self.state_machine.on_disconnected(peer, self._context.now_ms)
+        )
 
-    def _on_due(self) -> None:
-        self._perform(self.machine.on_tick(self._context.now_ms))
+    def _on_timer(self) -> None:
+        self._perform_effects(self.state_machine.on_tick(self._context.now_ms))
 
-    def _perform(self, effects: list[SyncEffect]) -> None:
+    def _perform_effects(self, effects: list[SyncEffect]) -> None:
         network = self._context.ports.network
         for effect in effects:
-            if isinstance(effect, Ask):
+            if isinstance(effect, RequestBlocks):
                 network.send(effect.peer, effect.request)
-            elif isinstance(effect, Apply):
-                self._context.tasks.spawn(self._apply(effect.certified))
+            elif isinstance(effect, ApplyBlock):
+                self._context.tasks.spawn(self._apply_block(effect.certified))
             else:
                 log.warning("peer 0x%s: %s", effect.peer.hex(), effect.reason)
                 network.report(effect.peer, effect.reason)
-        self._alarm.set(self.machine.deadline_ms())
+        self._timer.set(self.state_machine.deadline_ms())
 
-    async def _apply(self, certified: CertifiedBlock) -> None:
+    async def _apply_block(self, certified: CertifiedBlock) -> None:
         try:
-            await self._commits.commit_synced(certified)
+            await self._committer.commit_synced(certified)
         except BodyMismatch as error:
             # If the head has moved meanwhile, the machine is applying another block,
             # which may be from an honest peer.
             if certified.block.header.number == self._context.height + 1:
                 now_ms = self._context.now_ms
-                self._perform(self.machine.on_apply_failed(str(error), now_ms))
+                self._perform_effects(
+                    self.state_machine.on_apply_failed(str(error), now_ms)
+                )

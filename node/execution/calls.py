@@ -19,7 +19,7 @@ from chandlery.node.execution.executor import (
     Call,
     CallResult,
     Overrides,
-    Scratch,
+    ScratchState,
     TraceError,
     TracerConfig,
 )
@@ -28,9 +28,9 @@ from chandlery.node.primitives.types import ZERO_ADDRESS, ZERO_HASH, Address, Ha
 
 CALL_STIPEND = 2_300
 MAX_ACCESS_LIST_RUNS = 32
-TIMED_OUT = "execution timeout: the call ran longer than"
-ACCESSES = TracerConfig(ACCESS_TRACER)
-NO_BLOCK = BlockEnv(0, 0, ZERO_ADDRESS, 0, 0, ZERO_HASH)
+TIMEOUT_MESSAGE = "execution timeout: the call ran longer than"
+ACCESS_TRACER_CONFIG = TracerConfig(ACCESS_TRACER)
+EMPTY_BLOCK_ENV = BlockEnv(0, 0, ZERO_ADDRESS, 0, 0, ZERO_HASH)
 
 
 class BaseView:
@@ -38,7 +38,7 @@ class BaseView:
     copy of the state, so the viewed state never changes.
     """
 
-    def scratch(self, env: BlockEnv) -> Scratch:
+    def scratch(self, env: BlockEnv) -> ScratchState:
         raise NotImplementedError
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
@@ -48,7 +48,9 @@ class BaseView:
         """Return the root hash of the account's storage trie."""
         return self.proof(account, []).storage_root
 
-    def _edited(self, env: BlockEnv, overrides: Overrides) -> Scratch:
+    def _scratch_with_overrides(
+        self, env: BlockEnv, overrides: Overrides
+    ) -> ScratchState:
         scratch = self.scratch(env)
         if overrides:
             scratch.edit(overrides)
@@ -56,9 +58,9 @@ class BaseView:
 
     def call(self, call: Call, env: BlockEnv, overrides: Overrides) -> CallResult:
         """Run a call on this state and discard its changes."""
-        return self._edited(env, overrides).run(call)
+        return self._scratch_with_overrides(env, overrides).run(call)
 
-    def output_at_once(self, call: Call, block: Header) -> bytes | None:
+    def try_inline_call(self, call: Call, block: Header) -> bytes | None:
         """Try to run a call quickly with a low gas limit, as a fast path for eth_call.
 
         Return the call's output. Return None if the call fails, or if a higher gas
@@ -73,28 +75,28 @@ class BaseView:
         """Return the lowest gas limit with which the call succeeds. If no gas limit
         works, return the failed CallResult.
         """
-        return estimate_gas(self._edited(env, overrides), call)
+        return estimate_gas(self._scratch_with_overrides(env, overrides), call)
 
     def access_list(
         self, call: Call, env: BlockEnv, overrides: Overrides
     ) -> tuple[CallResult, AccessList]:
         """Return a call's result and the accounts and slots that it accesses."""
-        return access_list(self._edited(env, overrides), call)
+        return access_list(self._scratch_with_overrides(env, overrides), call)
 
     def trace_call(
         self, call: Call, env: BlockEnv, overrides: Overrides, tracer: TracerConfig
     ) -> Any:
         """Return a call's trace in geth's format. Raises TraceError."""
-        return trace_call(self._edited(env, overrides), call, tracer)
+        return trace_call(self._scratch_with_overrides(env, overrides), call, tracer)
 
     def root(self, overrides: Overrides) -> Hash32:
         """Return the state root after applying the account overrides. An overridden
         account is removed if it ends up with no nonce, balance, code or storage.
         """
-        return self._edited(NO_BLOCK, overrides).root()
+        return self._scratch_with_overrides(EMPTY_BLOCK_ENV, overrides).root()
 
 
-def trace_call(scratch: Scratch, call: Call, tracer: TracerConfig) -> Any:
+def trace_call(scratch: ScratchState, call: Call, tracer: TracerConfig) -> Any:
     """Run a call and return its trace in geth's format. Raises TraceError."""
     result = scratch.run(call, tracer)
     if result.trace is None:
@@ -102,12 +104,12 @@ def trace_call(scratch: Scratch, call: Call, tracer: TracerConfig) -> Any:
     return result.trace
 
 
-def timed_out(call: Call) -> CallResult:
+def timeout_result(call: Call) -> CallResult:
     """Return the result of a call that exceeded its time limit."""
-    return CallResult(b"", call.gas, f"{TIMED_OUT} {call.time_ms / 1_000:g} s")
+    return CallResult(b"", call.gas, f"{TIMEOUT_MESSAGE} {call.time_ms / 1_000:g} s")
 
 
-def estimate_gas(scratch: Scratch, call: Call) -> int | CallResult:
+def estimate_gas(scratch: ScratchState, call: Call) -> int | CallResult:
     """Return the lowest gas limit with which the call succeeds. If no gas limit works,
     return the failed CallResult.
 
@@ -115,10 +117,10 @@ def estimate_gas(scratch: Scratch, call: Call) -> int | CallResult:
     tried first. A binary search follows, as in geth.
     """
     until = time.monotonic() + call.time_ms / 1_000
-    high = _highest_gas(scratch, call)
+    high = _max_affordable_gas(scratch, call)
     first = scratch.copy().run(replace(call, gas=high))
     if first.error:
-        return _too_little(first, high)
+        return _gas_too_low_result(first, high)
     spent = max(first.gas_spent, first.gas_used)
     guesses = [(spent + CALL_STIPEND) * 64 // 63, spent - 1, spent]
     low = first.gas_used - 1
@@ -127,13 +129,13 @@ def estimate_gas(scratch: Scratch, call: Call) -> int | CallResult:
         if not low < gas < high:
             continue
         error = scratch.copy().run(replace(call, gas=gas)).error
-        if error.startswith(TIMED_OUT) or time.monotonic() > until:
-            return timed_out(call)
+        if error.startswith(TIMEOUT_MESSAGE) or time.monotonic() > until:
+            return timeout_result(call)
         low, high = (gas, high) if error else (low, gas)
     return high
 
 
-def _highest_gas(scratch: Scratch, call: Call) -> int:
+def _max_affordable_gas(scratch: ScratchState, call: Call) -> int:
     high = min(call.gas, scratch.max_gas)
     if not call.gas_price:
         return max(high, GAS_TRANSACTION)
@@ -141,46 +143,55 @@ def _highest_gas(scratch: Scratch, call: Call) -> int:
     return max(min(high, funds // call.gas_price), 0)
 
 
-def _too_little(result: CallResult, gas: int) -> CallResult:
+def _gas_too_low_result(result: CallResult, gas: int) -> CallResult:
     if result.error == "out of gas" or result.error.startswith("intrinsic"):
         return replace(result, error=f"gas required exceeds allowance ({gas})")
     return result
 
 
-def access_list(scratch: Scratch, call: Call) -> tuple[CallResult, AccessList]:
+def access_list(scratch: ScratchState, call: Call) -> tuple[CallResult, AccessList]:
     """Return a call's result and its EIP-2930 access list.
 
     The call is repeated with the latest access list until the list stops changing. If
     the call cannot start or times out, the list found so far is returned.
     """
     until = time.monotonic() + call.time_ms / 1_000
-    listed = call.access_list
+    entries = call.access_list
     for _ in range(MAX_ACCESS_LIST_RUNS):
-        ran = scratch.copy().run(replace(call, access_list=listed), ACCESSES)
-        found = listed if ran.trace is None else _parsed(ran.trace)
-        if found == listed:
-            return replace(ran, trace=None), listed
+        call_result = scratch.copy().run(
+            replace(call, access_list=entries), ACCESS_TRACER_CONFIG
+        )
+        accessed = (
+            entries
+            if call_result.trace is None
+            else _parse_access_list(call_result.trace)
+        )
+        if accessed == entries:
+            return replace(call_result, trace=None), entries
         if time.monotonic() > until:
-            return timed_out(call), listed
-        listed = found
+            return timeout_result(call), entries
+        entries = accessed
     error = (
         f"the access list still grew after {MAX_ACCESS_LIST_RUNS} runs: "
         "give it the list so far"
     )
-    return CallResult(b"", 0, error), listed
+    return CallResult(b"", 0, error), entries
 
 
-def _parsed(trace: dict[str, list[str]]) -> AccessList:
-    named = {Address(bytes.fromhex(at[2:])): slots for at, slots in trace.items()}
+def _parse_access_list(trace: dict[str, list[str]]) -> AccessList:
+    slots_by_address = {
+        Address(bytes.fromhex(at[2:])): slots for at, slots in trace.items()
+    }
     return tuple(
-        (at, tuple(sorted(int(slot, 16) for slot in named[at]))) for at in sorted(named)
+        (at, tuple(sorted(int(slot, 16) for slot in slots_by_address[at])))
+        for at in sorted(slots_by_address)
     )
 
 
-ERROR = bytes.fromhex("08c379a0")
-PANIC = bytes.fromhex("4e487b71")
+ERROR_SELECTOR = bytes.fromhex("08c379a0")
+PANIC_SELECTOR = bytes.fromhex("4e487b71")
 WORD_BYTES = 32
-PANICS = {
+PANIC_REASONS = {
     0x00: "generic panic",
     0x01: "assert(false)",
     0x11: "arithmetic underflow or overflow",
@@ -200,9 +211,9 @@ def revert_reason(output: bytes) -> str:
     if len(arguments) < WORD_BYTES:
         return ""
     first = _word_at(arguments, 0)
-    if selector == PANIC:
-        return PANICS.get(first, f"unknown panic code: {first:#x}")
-    if selector != ERROR or first + WORD_BYTES > len(arguments):
+    if selector == PANIC_SELECTOR:
+        return PANIC_REASONS.get(first, f"unknown panic code: {first:#x}")
+    if selector != ERROR_SELECTOR or first + WORD_BYTES > len(arguments):
         return ""
     length, start = _word_at(arguments, first), first + WORD_BYTES
     if start + length > len(arguments):
@@ -211,5 +222,5 @@ def revert_reason(output: bytes) -> str:
     return text if text.strip("\0") else ""
 
 
-def _word_at(arguments: bytes, at: int) -> int:
-    return int.from_bytes(arguments[at : at + WORD_BYTES], "big")
+def _word_at(arguments: bytes, offset: int) -> int:
+    return int.from_bytes(arguments[offset : offset + WORD_BYTES], "big")

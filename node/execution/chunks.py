@@ -1,6 +1,6 @@
 """The format in which an executor exports or imports the account state, in chunks.
 
-    chunk = view.export(START, CHUNK_LEAVES)      # continue at chunk.next until None
+    chunk = view.export(START_CURSOR, CHUNK_LEAVES)  # continue at chunk.next until None
     importer.add(chunk.accounts, chunk.codes)
     root = importer.finish(header, digests)
 
@@ -20,7 +20,7 @@ from typing import NamedTuple, Protocol, runtime_checkable
 from chandlery.node.chain.block import Header
 from chandlery.node.primitives.types import Hash32
 
-START = bytes(64)
+START_CURSOR = bytes(64)
 """The cursor at which a state export begins. A cursor is a position in the state: a
 hashed address followed by a hashed storage slot.
 """
@@ -30,12 +30,12 @@ CODE_BYTES_PER_LEAF = 64
 """The size of a state chunk is measured in accounts and storage slots. This many bytes
 of contract code count as one account or slot.
 """
-ANCESTORS = 257
+ANCESTOR_HASH_COUNT = 257
 """Number of block hashes that must be imported with a state snapshot. They are the
 hashes of the snapshot's block and of the 256 blocks before it. The BLOCKHASH opcode
 needs them.
 """
-EXISTS = b"\x01"
+EXISTS_MARKER = b"\x01"
 
 
 class ChunkInvalid(ValueError):
@@ -107,29 +107,35 @@ def encode_accounts(records: Iterable[AccountRecord]) -> bytes:
     """Encode account records as the `accounts` field of a chunk."""
     parts = []
     for key, nonce, balance, code_hash, slots in records:
-        parts += [key, EXISTS, _number(nonce), _number(balance), code_hash]
+        parts += [
+            key,
+            EXISTS_MARKER,
+            _encode_number(nonce),
+            _encode_number(balance),
+            code_hash,
+        ]
         parts.append(len(slots).to_bytes(4, "big"))
-        parts += [slot + _number(value) for slot, value in slots]
+        parts += [slot + _encode_number(value) for slot, value in slots]
     return b"".join(parts)
 
 
 def decode_accounts(data: bytes) -> Iterator[AccountRecord]:
     """Decode the `accounts` field of a chunk. Raises ChunkInvalid."""
-    at = 0
+    offset = 0
 
     def take(size: int) -> bytes:
-        nonlocal at
-        at += size
-        if size > 32 or at > len(data):
+        nonlocal offset
+        offset += size
+        if size > 32 or offset > len(data):
             raise ChunkInvalid
-        return data[at - size : at]
+        return data[offset - size : offset]
 
     def number() -> int:
         return int.from_bytes(take(take(1)[0]), "big")
 
-    while at < len(data):
+    while offset < len(data):
         key = take(32)
-        if take(1) != EXISTS:
+        if take(1) != EXISTS_MARKER:
             raise ChunkInvalid
         nonce, balance, code_hash = number(), number(), take(32)
         count = int.from_bytes(take(4), "big")
@@ -137,6 +143,6 @@ def decode_accounts(data: bytes) -> Iterator[AccountRecord]:
         yield AccountRecord(key, nonce, balance, code_hash, slots)
 
 
-def _number(value: int) -> bytes:
+def _encode_number(value: int) -> bytes:
     size = (value.bit_length() + 7) // 8
     return bytes((size,)) + value.to_bytes(size, "big")

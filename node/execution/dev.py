@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from chandlery.node.chain.genesis import GenesisAccount
-from chandlery.node.chain.hardforks import UNLIMITED, Rules
+from chandlery.node.chain.hardforks import UNLIMITED_GAS, EvmRules
 from chandlery.node.chain.transaction import Transaction, decode_transaction
 from chandlery.node.execution.executor import AccountOverride, Executor
 from chandlery.node.primitives.keccak import keccak256
@@ -46,7 +46,7 @@ class RemoteAccount(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Missing:
+class MissingRemoteState:
     """The accounts, storage slots and block hashes that must still be fetched from the
     remote chain. An instance is falsy if nothing is missing.
     """
@@ -61,7 +61,7 @@ class Missing:
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
+class FetchedRemoteState:
     """Accounts, storage slots and block hashes that were fetched from the remote chain.
     They belong to a fixed block, so each needs to be fetched only once.
     """
@@ -71,19 +71,19 @@ class Known:
     digests: Mapping[int, Hash32] = field(default_factory=dict)
 
 
-class UncappedRules(Rules):
+class UncappedRules(EvmRules):
     """A hard fork's rules without the per-transaction gas cap (EIP-7825)."""
 
     @property
     def max_gas(self) -> int:
-        return UNLIMITED
+        return UNLIMITED_GAS
 
 
 class DevExecutor(Executor, Protocol):
     """An executor for a dev chain. Use it from one thread at a time."""
 
     @property
-    def held(self) -> tuple[int, ...]:
+    def retained_counts(self) -> tuple[int, ...]:
         """Counts of the executor's in-memory objects that a rollback can free.
 
         The first count is the number of stored state versions. The other counts depend
@@ -130,9 +130,9 @@ class DevExecutor(Executor, Protocol):
 class ForkedExecutor(DevExecutor, Protocol):
     """An executor for a development chain that was forked from a remote chain.
 
-    Remote state is fetched on demand. `missing` lists the values to fetch, and `learn`
-    adds them. An execution's result is invalid if a remote value was missing, or if
-    `learn` added values during the execution.
+    Remote state is fetched on demand. `missing_state` lists the values to fetch, and
+    `add_remote_state` adds them. An execution's result is invalid if a remote value was
+    missing, or if `add_remote_state` added values during the execution.
 
     Most of the state is not stored locally. Headers therefore have a zero state root,
     and the results of `proof` cannot be verified.
@@ -143,14 +143,14 @@ class ForkedExecutor(DevExecutor, Protocol):
         """The offset that the NUMBER opcode adds to the block height."""
         ...
 
-    def missing(self) -> Missing:
+    def missing_state(self) -> MissingRemoteState:
         """Return the accounts, slots and block hashes that must be fetched from the
-        remote chain. Executions record these cache misses, and `learn` clears the
-        record.
+        remote chain. Executions record these cache misses, and `add_remote_state`
+        clears the record.
         """
         ...
 
-    def learn(self, known: Known) -> None:
+    def add_remote_state(self, known: FetchedRemoteState) -> None:
         """Add accounts, slots and block hashes that were fetched from the
         remote chain.
         """
@@ -158,27 +158,27 @@ class ForkedExecutor(DevExecutor, Protocol):
 
 
 # A development chain can impersonate an account, that is, send its transactions without
-# its key. In place of a signature, such a transaction has s = MARK_S and r = the
-# sender's address. Nobody can produce a real signature with this s. The chain accepts
-# these transactions only from its own RPC methods.
+# its key. In place of a signature, such a transaction has s = IMPERSONATION_S and r =
+# the sender's address. Nobody can produce a real signature with this s. The chain
+# accepts these transactions only from its own RPC methods.
 
-MARK_S = int.from_bytes(keccak256(b"chandlery/impersonated/1"), "big") >> 2
+IMPERSONATION_S = int.from_bytes(keccak256(b"chandlery/impersonated/1"), "big") >> 2
 """The signature value `s` that marks an impersonated transaction. It is below half the
 curve order, so it passes the range check for signatures.
 """
-MARK = MARK_S.to_bytes(32, "big")
+IMPERSONATION_MARKER = IMPERSONATION_S.to_bytes(32, "big")
 
 
-def is_marked(raw: bytes) -> bool:
-    """Return whether a raw transaction is impersonated, that is, has MARK_S in place of
-    a real signature's `s`.
+def is_impersonated(raw: bytes) -> bool:
+    """Return whether a raw transaction is impersonated, that is, has IMPERSONATION_S in
+    place of a real signature's `s`.
     """
-    return raw.endswith(MARK)
+    return raw.endswith(IMPERSONATION_MARKER)
 
 
-def decode_marked(raw: bytes) -> tuple[Transaction, Address]:
+def decode_impersonated(raw: bytes) -> tuple[Transaction, Address]:
     """Return an impersonated transaction and its sender. Raises ValueError."""
     tx = decode_transaction(raw)
-    if tx.s != MARK_S or tx.r >= 1 << 160:
+    if tx.s != IMPERSONATION_S or tx.r >= 1 << 160:
         raise ValueError("the impersonation marker is malformed")
     return tx, Address(tx.r.to_bytes(20, "big"))

@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, Protocol
 
-from chandlery.node.chain.block import Header, HeaderRules, prev_randao_of
+from chandlery.node.chain.block import Header, HeaderRules, derive_prev_randao
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.primitives.types import Address, Hash32
@@ -39,10 +39,16 @@ ACCESS_TRACER = "accessTracer"
 
 SYSTEM_ADDRESS = Address(b"\xff" * 19 + b"\xfe")
 """The sender address of system calls, which the protocol itself makes in each block."""
-BEACON_ROOTS = Address(bytes.fromhex("000f3df6d732807ef1319fb7b8bb8522d0beac02"))
-HISTORY = Address(bytes.fromhex("0000f90827f1c53a10cb7a02335b175320002935"))
-WITHDRAWALS = Address(bytes.fromhex("00000961ef480eb55e80d19ad83579a64c007002"))
-CONSOLIDATIONS = Address(bytes.fromhex("0000bbddc7ce488642fb579f8b00f3a590007251"))
+BEACON_ROOTS_CONTRACT = Address(
+    bytes.fromhex("000f3df6d732807ef1319fb7b8bb8522d0beac02")
+)
+HISTORY_CONTRACT = Address(bytes.fromhex("0000f90827f1c53a10cb7a02335b175320002935"))
+WITHDRAWALS_CONTRACT = Address(
+    bytes.fromhex("00000961ef480eb55e80d19ad83579a64c007002")
+)
+CONSOLIDATIONS_CONTRACT = Address(
+    bytes.fromhex("0000bbddc7ce488642fb579f8b00f3a590007251")
+)
 
 
 class ErrorKind(StrEnum):
@@ -114,7 +120,7 @@ class BlockEnv:
     excess_blob_gas: int = 0
 
     @classmethod
-    def of(cls, header: Header) -> "BlockEnv":
+    def from_header(cls, header: Header) -> "BlockEnv":
         """Return the environment (number, timestamp, fees and so on) of an existing
         block.
         """
@@ -140,7 +146,7 @@ class BlockEnv:
             coinbase=coinbase,
             gas_limit=rules.gas_limit,
             base_fee_per_gas=rules.base_fee_after(parent),
-            prev_randao=prev_randao_of(parent.digest, number),
+            prev_randao=derive_prev_randao(parent.digest, number),
             excess_blob_gas=rules.excess_blob_gas_after(parent),
         )
 
@@ -155,7 +161,7 @@ class BuildLimits:
 
 
 @dataclass(frozen=True, slots=True)
-class Executed:
+class ExecutionResult:
     """The result of executing a block.
 
     `receipts` has one encoded receipt (EIP-2718) per transaction. `gas_used` is per
@@ -182,7 +188,7 @@ class BuiltBlock:
     """
 
     block: bytes
-    executed: Executed
+    executed: ExecutionResult
     included: tuple[int, ...]
     """The included transactions. Each is given as an index into the list of candidate
     transactions that `Executor.build` received.
@@ -301,7 +307,7 @@ class AccountProof:
     """A (slot, value, proof nodes) tuple for each requested slot, in request order."""
 
 
-class Scratch(Protocol):
+class ScratchState(Protocol):
     """A disposable, writable copy of a state. The underlying state never changes.
 
         scratch = view.scratch(env)
@@ -360,7 +366,7 @@ class Scratch(Protocol):
         """
         ...
 
-    def copy(self) -> "Scratch":
+    def copy(self) -> "ScratchState":
         """Return an independent, writable copy of this state."""
         ...
 
@@ -385,7 +391,7 @@ class StateView(Protocol):
         """
         ...
 
-    def scratch(self, env: BlockEnv) -> Scratch:
+    def scratch(self, env: BlockEnv) -> ScratchState:
         """Return a writable copy of this state in the given block environment."""
         ...
 
@@ -455,7 +461,7 @@ class Executor(Protocol):
         """
         ...
 
-    def recover(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
+    def recover_senders(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
         """Decode each transaction, run its stateless checks and recover its sender."""
         ...
 
@@ -471,7 +477,7 @@ class Executor(Protocol):
         """
         ...
 
-    def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
+    def execute(self, block: bytes, time_ms: int | None = None) -> ExecutionResult:
         """Execute a block on its parent's committed state. If the block was already
         built or executed and awaits its commit, return the earlier result.
 

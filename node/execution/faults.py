@@ -2,8 +2,8 @@
 
 py-evm, revm and geth check an instruction in different orders. They agree on whether it
 fails, but not on the reason or on the gas that was charged by then. Each executor
-therefore records the machine state before the instruction as a `Fault`, and this module
-repeats geth's checks on that record.
+therefore records the machine state before the instruction as a `InstructionFault`, and
+this module repeats geth's checks on that record.
 
 Sources: go-ethereum core/vm/{interpreter,gas_table,operations_acl,evm,errors}.go.
 """
@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from chandlery.node.chain.hardforks import Hardfork
 
 
-class Fault(NamedTuple):
+class InstructionFault(NamedTuple):
     """The facts that decide whether and how an instruction fails."""
 
     opcode: int
@@ -37,7 +37,7 @@ class Fault(NamedTuple):
     max_initcode_bytes: int
 
     @classmethod
-    def from_json(cls, record: Mapping[str, Any]) -> "Fault":
+    def from_json(cls, record: Mapping[str, Any]) -> "InstructionFault":
         """Parse the record of the native executor, in which words are hex strings."""
         parsed = {
             "operands": tuple(int(word, 16) for word in record["operands"]),
@@ -58,7 +58,7 @@ class Instruction(NamedTuple):
     since: Hardfork = Hardfork.LONDON
 
 
-_RUNS = (
+_OPCODE_TABLE = (
     # Each row has the first opcode, the names, the constant gas, the pops and pushes.
     (0x00, "STOP", 0, 0, 0),
     (0x01, "ADD", 3, 2, 1),
@@ -121,7 +121,7 @@ _RUNS = (
     (0xFD, "REVERT", 0, 2, 0),
     (0xFF, "SELFDESTRUCT", 5_000, 1, 0),
 )
-_SINCE = {
+_INTRODUCED_IN_FORK = {
     "PUSH0": Hardfork.SHANGHAI,
     **dict.fromkeys(
         ("BLOBHASH", "BLOBBASEFEE", "TLOAD", "TSTORE", "MCOPY"), Hardfork.CANCUN
@@ -129,11 +129,13 @@ _SINCE = {
     "CLZ": Hardfork.OSAKA,
 }
 INSTRUCTIONS = {
-    opcode: Instruction(name, gas, pops, pushes, _SINCE.get(name, Hardfork.LONDON))
-    for first, names, gas, pops, pushes in _RUNS
+    opcode: Instruction(
+        name, gas, pops, pushes, _INTRODUCED_IN_FORK.get(name, Hardfork.LONDON)
+    )
+    for first, names, gas, pops, pushes in _OPCODE_TABLE
     for opcode, name in enumerate(names.split(), first)
 }
-INVALID = 0xFE
+INVALID_OPCODE = 0xFE
 MAX_OPERANDS = 7
 STACK_LIMIT = 1_024
 
@@ -155,8 +157,8 @@ MAX_ADDRESSABLE_BYTES = 2**64 - 32
 MAX_PRICED_BYTES = 0x1FFFFFFFE0
 """The largest memory size whose gas cost geth can compute in 64 bits."""
 
-CALLS = ("CALL", "CALLCODE", "DELEGATECALL", "STATICCALL")
-CREATES = ("CREATE", "CREATE2")
+CALL_OPCODES = ("CALL", "CALLCODE", "DELEGATECALL", "STATICCALL")
+CREATE_OPCODES = ("CREATE", "CREATE2")
 GAS_WARM, GAS_COLD_SLOT, GAS_COLD_ACCOUNT, GAS_NEW_ACCOUNT = 100, 2_100, 2_600, 25_000
 GAS_SENTRY, GAS_SET_SLOT, GAS_RESET_SLOT, REFUND_CLEAR = 2_300, 20_000, 2_900, 4_800
 GAS_COPY_WORD, GAS_HASH_WORD, GAS_INITCODE_WORD, GAS_CODE_BYTE = 3, 6, 2, 200
@@ -167,34 +169,34 @@ OVERFLOW = "gas uint64 overflow"
 WRITE_PROTECTION = "write protection"
 
 
-def name_of(opcode: int, fork: Hardfork) -> str:
+def opcode_name(opcode: int, fork: Hardfork) -> str:
     """Return an opcode's name in traces. Prague's opcodes are named on every fork."""
-    known = INSTRUCTIONS.get(opcode)
-    if known is not None and known.since <= max(fork, Hardfork.PRAGUE):
-        return known.name
-    return "INVALID" if opcode == INVALID else f"opcode {opcode:#x} not defined"
+    instruction = INSTRUCTIONS.get(opcode)
+    if instruction is not None and instruction.since <= max(fork, Hardfork.PRAGUE):
+        return instruction.name
+    return "INVALID" if opcode == INVALID_OPCODE else f"opcode {opcode:#x} not defined"
 
 
-def step_fields(fault: Fault, refund: int) -> dict[str, Any]:
+def step_fields(fault: InstructionFault, refund: int) -> dict[str, Any]:
     """Return `gasCost`, `error` and any `refund` of a failed step in the struct logger.
     `refund` is the refund counter before the step.
 
     geth logs a step once it has charged the gas, so it omits the error of a step that
     fails later, such as an invalid jump. Here every failed step has its error.
     """
-    cost, error = charge(fault)
+    cost, error = gas_cost_and_error(fault)
     if error == OUT_OF_GAS and INSTRUCTIONS[fault.opcode].name == "SSTORE":
         refund += _store_refund(fault)
     fields = {"gasCost": cost, "error": frame_error(fault)}
     return fields | {"refund": refund} if refund else fields
 
 
-def frame_error(fault: Fault) -> str:
+def frame_error(fault: InstructionFault) -> str:
     """Return the error of a call frame that failed at or after this instruction."""
     instruction = _instruction(fault)
     if instruction is None:
-        return f"invalid opcode: {name_of(fault.opcode, fault.fork)}"
-    cost, error = charge(fault)
+        return f"invalid opcode: {opcode_name(fault.opcode, fault.fork)}"
+    cost, error = gas_cost_and_error(fault)
     if error:
         return error
     if instruction.name == "RETURN":
@@ -206,7 +208,7 @@ def frame_error(fault: Fault) -> str:
     return WRITE_PROTECTION if fault.is_static else "execution failed"
 
 
-def _deposit_error(fault: Fault, gas: int) -> str:
+def _deposit_error(fault: InstructionFault, gas: int) -> str:
     """Return the reason why the code that a constructor returned was not stored."""
     size, limit = fault.operands[1], fault.max_code_bytes
     if fault.returns_ef:
@@ -216,15 +218,19 @@ def _deposit_error(fault: Fault, gas: int) -> str:
     return f"max code size exceeded: code size {size} limit {limit}"
 
 
-def _instruction(fault: Fault) -> Instruction | None:
-    known = INSTRUCTIONS.get(fault.opcode)
-    return known if known is not None and known.since <= fault.fork else None
+def _instruction(fault: InstructionFault) -> Instruction | None:
+    instruction = INSTRUCTIONS.get(fault.opcode)
+    return (
+        instruction
+        if instruction is not None and instruction.since <= fault.fork
+        else None
+    )
 
 
-def charge(fault: Fault) -> tuple[int, str]:
+def gas_cost_and_error(fault: InstructionFault) -> tuple[int, str]:
     """Return an instruction's gas cost, and the error that keeps it from starting or
     "". Calls and SELFDESTRUCT must be known to have failed, because their full cost
-    depends on accounts that a `Fault` does not describe.
+    depends on accounts that a `InstructionFault` does not describe.
     """
     instruction = _instruction(fault)
     if instruction is None:
@@ -256,57 +262,59 @@ def _memory_ends(name: str, operands: tuple[int, ...]) -> Iterator[int]:
             yield operands[offset] + operands[size]
 
 
-def _pricing_error(name: str, fault: Fault, gas: int, memory_bytes: int) -> str:
+def _pricing_error(
+    name: str, fault: InstructionFault, gas: int, memory_bytes: int
+) -> str:
     """Return the error that geth meets while it computes an instruction's dynamic gas
     cost, or "". `gas` is what remains after the constant cost.
     """
     sends_value = name == "CALL" and fault.operands[2] > 0
     if fault.is_static and (
-        sends_value or name in ("SSTORE", "SELFDESTRUCT", *CREATES)
+        sends_value or name in ("SSTORE", "SELFDESTRUCT", *CREATE_OPCODES)
     ):
         return WRITE_PROTECTION
     if name == "SSTORE" and gas <= GAS_SENTRY:
         return "not enough gas for reentrancy sentry"
     if name == "SELFDESTRUCT" and fault.is_cold and gas < GAS_COLD_ACCOUNT:
         return OUT_OF_GAS
-    if name in CALLS and fault.is_cold and gas < GAS_COLD_ACCOUNT - GAS_WARM:
+    if name in CALL_OPCODES and fault.is_cold and gas < GAS_COLD_ACCOUNT - GAS_WARM:
         return OUT_OF_GAS
     if memory_bytes > MAX_PRICED_BYTES:
         return OVERFLOW
-    if name in CREATES and fault.fork >= Hardfork.SHANGHAI:
+    if name in CREATE_OPCODES and fault.fork >= Hardfork.SHANGHAI:
         size, limit = fault.operands[2], fault.max_initcode_bytes
         if size > limit:
             return f"max initcode size exceeded: code size {size} limit {limit}"
-    return OUT_OF_GAS if name in CALLS else ""
+    return OUT_OF_GAS if name in CALL_OPCODES else ""
 
 
-def _words(size: int) -> int:
+def _word_count(size: int) -> int:
     return (size + 31) // 32
 
 
 def _memory_gas(size: int) -> int:
-    return 3 * _words(size) + _words(size) ** 2 // 512
+    return 3 * _word_count(size) + _word_count(size) ** 2 // 512
 
 
-def _operand_gas(name: str, fault: Fault) -> int:
+def _operand_gas(name: str, fault: InstructionFault) -> int:
     """Return the part of the gas cost that depends only on the operands."""
     operands = fault.operands
     if name == "EXP":
         return GAS_EXP + GAS_EXP_BYTE * ((operands[1].bit_length() + 7) // 8)
     if name == "KECCAK256":
-        return GAS_HASH_WORD * _words(operands[1])
+        return GAS_HASH_WORD * _word_count(operands[1])
     if name.endswith("COPY"):
-        return GAS_COPY_WORD * _words(operands[MEMORY_OPERANDS[name][0][1]])
+        return GAS_COPY_WORD * _word_count(operands[MEMORY_OPERANDS[name][0][1]])
     if name.startswith("LOG"):
         return GAS_LOG * (1 + int(name[-1])) + GAS_LOG_BYTE * operands[1]
-    if name in CREATES:
+    if name in CREATE_OPCODES:
         per_word = GAS_HASH_WORD if name == "CREATE2" else 0
         per_word += GAS_INITCODE_WORD if fault.fork >= Hardfork.SHANGHAI else 0
-        return per_word * _words(operands[2])
+        return per_word * _word_count(operands[2])
     return 0
 
 
-def _state_gas(name: str, fault: Fault) -> int:
+def _state_gas(name: str, fault: InstructionFault) -> int:
     """Return the part of the gas cost that depends on the state."""
     if name == "SLOAD":
         return GAS_COLD_SLOT if fault.is_cold else GAS_WARM
@@ -321,7 +329,7 @@ def _state_gas(name: str, fault: Fault) -> int:
     return GAS_COLD_ACCOUNT - GAS_WARM if fault.is_cold else 0
 
 
-def _store_refund(fault: Fault) -> int:
+def _store_refund(fault: InstructionFault) -> int:
     """Return the refund of an SSTORE that passed the reentrancy sentry and then ran out
     of gas. Only a slot's first change costs that much.
     """

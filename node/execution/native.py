@@ -16,14 +16,14 @@ from typing import Any, TypeVar
 
 import chandlery_native
 
-from chandlery.common.installed import how_to_get_native
+from chandlery.common.installed import native_install_hint
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.genesis import Genesis, GenesisAccount
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.execution.calls import BaseView
 from chandlery.node.execution.chunks import Chunk, ChunkInvalid
-from chandlery.node.execution.dev import Known, Missing
+from chandlery.node.execution.dev import FetchedRemoteState, MissingRemoteState
 from chandlery.node.execution.executor import (
     AccessList,
     AccountOverride,
@@ -35,7 +35,7 @@ from chandlery.node.execution.executor import (
     Call,
     CallResult,
     ErrorKind,
-    Executed,
+    ExecutionResult,
     ExecutionTimeout,
     ExecutorFailed,
     Overrides,
@@ -46,7 +46,7 @@ from chandlery.node.execution.executor import (
     TxError,
     UnknownState,
 )
-from chandlery.node.execution.faults import Fault, frame_error, step_fields
+from chandlery.node.execution.faults import InstructionFault, frame_error, step_fields
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 
 T = TypeVar("T")
@@ -54,12 +54,12 @@ T = TypeVar("T")
 log = logging.getLogger("chandlery")
 
 MAX_WORD = 2**256 - 1
-NEARBY_CHANGES = 50_000
+MAX_UNDONE_CHANGES = 50_000
 """Maximum number of state changes that are undone to compute the state root of a
 simulated block. Undoing them takes about half a second.
 """
 REWIND_WAIT_S = 10.0
-_REWINDING = threading.Lock()
+_REWIND_LOCK = threading.Lock()
 """Allows only one old state trie to be rebuilt at a time, because each rebuild may take
 300 MB of memory.
 """
@@ -87,19 +87,19 @@ class NativeExecutor:
         Raises ExecutorFailed if the directory is in use, is damaged or belongs to
         another chain.
         """
-        chosen = settings or StateSettings()
+        state_settings = settings or StateSettings()
         try:
             self._native = chandlery_native.Executor(
                 directory,
                 json.dumps(genesis.to_json()).encode(),
                 genesis.header.encoded,
-                window=chosen.window_blocks,
-                archive=chosen.archive,
-                checkpoint_blocks=chosen.checkpoint_blocks,
-                memory_bytes=chosen.memory_bytes,
-                threads=chosen.threads,
+                window=state_settings.window_blocks,
+                archive=state_settings.archive,
+                checkpoint_blocks=state_settings.checkpoint_blocks,
+                memory_bytes=state_settings.memory_bytes,
+                threads=state_settings.threads,
             )
-            if chosen.archive and hasattr(self._native, "extend_index"):
+            if state_settings.archive and hasattr(self._native, "extend_index"):
                 self._index_history()
         except (chandlery_native.Usage, chandlery_native.Broken) as error:
             raise ExecutorFailed(str(error)) from error
@@ -128,17 +128,20 @@ class NativeExecutor:
         return height, digest
 
     @property
-    def memory(self) -> tuple[int, int]:
+    def memory_stats(self) -> tuple[int, int]:
         """The bytes of state in memory and the number of pages loaded from disk."""
         resident_bytes, loads = self._native.memory
         return resident_bytes, loads
 
-    def recover(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
-        found = self._native.recover(raws)
+    def recover_senders(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
+        recovered = self._native.recover(raws)
         # Constructing the named tuple this way is three times as fast as
-        # `TxInfo._make`.
+        # `TxInfo._create_node`.
         make = tuple.__new__
-        return [make(TxInfo, item) if len(item) > 3 else _error(item) for item in found]
+        return [
+            make(TxInfo, item) if len(item) > 3 else _to_tx_error(item)
+            for item in recovered
+        ]
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
@@ -146,15 +149,15 @@ class NativeExecutor:
         """Build a block. Once the time limit has passed, finish the current transaction
         and add no more.
         """
-        asked = _to_build(parent, env, raws, limits)
-        return _built(_translating_errors(lambda: self._native.build(*asked)))
+        build_args = _native_build_arguments(parent, env, raws, limits)
+        return _to_built_block(_call_native(lambda: self._native.build(*build_args)))
 
-    def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
+    def execute(self, block: bytes, time_ms: int | None = None) -> ExecutionResult:
         """Execute a block. The time limit is checked between transactions. It is also
         checked during a transaction that has a very high gas limit.
         """
         try:
-            return _executed(self._native.execute(block, time_ms))
+            return _to_execution_result(self._native.execute(block, time_ms))
         except chandlery_native.Invalid as error:
             raise BlockInvalid(str(error)) from error
         except chandlery_native.Late as error:
@@ -186,27 +189,29 @@ class NativeExecutor:
         # Executors for development chains and older builds of the Rust package have no
         # index of historical state, so fall back to the plain `view` method.
         opener = getattr(self._native, "indexed_view", self._native.view)
-        found = self._open_view(opener, digest)
-        if getattr(found, "has_trie", True):
-            return NativeView(found)
-        nearby = cache(partial(self._nearby, digest))
-        return NativeView(found, cache(partial(self._rewound, digest)), nearby)
+        native_view = self._open_view(opener, digest)
+        if getattr(native_view, "has_trie", True):
+            return NativeView(native_view)
+        nearby = cache(partial(self._recent_trie_view, digest))
+        return NativeView(
+            native_view, cache(partial(self._rewound_view, digest)), nearby
+        )
 
-    def _nearby(self, digest: Hash32) -> Any:
+    def _recent_trie_view(self, digest: Hash32) -> Any:
         """Return a Rust view with a trie, or None if the block is too old for one."""
-        opener = partial(self._native.view_within, changes=NEARBY_CHANGES)
+        opener = partial(self._native.view_within, changes=MAX_UNDONE_CHANGES)
         try:
             return self._open_view(opener, digest)
         except StateTooDistant:
             return None
 
-    def _rewound(self, digest: Hash32) -> Any:
-        if not _REWINDING.acquire(timeout=REWIND_WAIT_S):
+    def _rewound_view(self, digest: Hash32) -> Any:
+        if not _REWIND_LOCK.acquire(timeout=REWIND_WAIT_S):
             raise StateTooDistant("the node is busy with other old proofs; retry later")
         try:
             return self._open_view(self._native.view, digest)
         finally:
-            _REWINDING.release()
+            _REWIND_LOCK.release()
 
     def _open_view(self, opener: Callable[[Hash32], Any], digest: Hash32) -> Any:
         try:
@@ -248,11 +253,11 @@ class NativeView(BaseView):
         nearby: Callable[[], Any] | None = None,
     ) -> None:
         self._native = native
-        self._rewound = rewound
+        self._open_rewound = rewound
         self._nearby = nearby
 
     def _with_trie(self) -> Any:
-        return self._rewound() if self._rewound else self._native
+        return self._open_rewound() if self._open_rewound else self._native
 
     def set_ancestors(self, number: int, digests: Sequence[Hash32]) -> None:
         # Older builds of the Rust package lack this method.
@@ -261,9 +266,7 @@ class NativeView(BaseView):
 
     def export(self, cursor: bytes, leaves: int) -> Chunk:
         _require_snapshots()
-        return Chunk(
-            *_translating_errors(lambda: self._with_trie().export(cursor, leaves))
-        )
+        return Chunk(*_call_native(lambda: self._with_trie().export(cursor, leaves)))
 
     def balance(self, account: Address) -> int:
         """Return the account's balance in wei."""
@@ -283,8 +286,8 @@ class NativeView(BaseView):
 
     def accounts(self, accounts: Sequence[Address]) -> list[tuple[int, int]]:
         """Return the nonce and balance of each account."""
-        found: list[tuple[int, int]] = self._native.accounts(accounts)
-        return found
+        states: list[tuple[int, int]] = self._native.accounts(accounts)
+        return states
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
         balance, nonce, code_hash, root, nodes, storage = self._with_trie().proof(
@@ -294,55 +297,61 @@ class NativeView(BaseView):
         return AccountProof(balance, nonce, code_hash, root, tuple(nodes), proofs)
 
     def storage_root(self, account: Address) -> Hash32:
-        recorded = self._native.storage_root(account) if self._rewound else None
+        recorded = self._native.storage_root(account) if self._open_rewound else None
         return recorded or super().storage_root(account)
 
     def scratch(self, env: BlockEnv) -> "NativeScratch":
-        return NativeScratch(self._native.scratch(_env(env)), self._nearby)
+        return NativeScratch(self._native.scratch(_native_env(env)), self._nearby)
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> tuple[BuiltBlock, "NativeView"]:
-        asked = _to_build(parent, env, raws, limits)
-        found, after = _translating_errors(lambda: self._with_trie().build(*asked))
-        return _built(found), NativeView(after)
+        build_args = _native_build_arguments(parent, env, raws, limits)
+        native_result, after = _call_native(
+            lambda: self._with_trie().build(*build_args)
+        )
+        return _to_built_block(native_result), NativeView(after)
 
-    def output_at_once(self, call: Call, block: Header) -> bytes | None:
+    def try_inline_call(self, call: Call, block: Header) -> bytes | None:
         # Older builds of the Rust package lack this method.
         run = getattr(self._native, "output_with_any_gas", None)
-        return run(_call(call), _env(block)) if run else None
+        return run(_native_call(call), _native_env(block)) if run else None
 
     def access_list(
         self, call: Call, env: BlockEnv, overrides: Overrides
     ) -> tuple[CallResult, AccessList]:
-        scratch = self._native.scratch(_env(env))
+        scratch = self._native.scratch(_native_env(env))
         # Older builds of the Rust package lack `access_list`, so use the Python
         # version.
         if not hasattr(scratch, "access_list"):
             return super().access_list(call, env, overrides)
         if overrides:
             scratch.edit(native_overrides(overrides))
-        ran, listed = scratch.access_list(_call(call), *_blobs(call))
-        if listed is None:
-            return _result(ran), call.access_list
-        return _result(ran), tuple((at, tuple(slots)) for at, slots in listed)
+        call_result, entries = scratch.access_list(
+            _native_call(call), *_native_blob_fields(call)
+        )
+        if entries is None:
+            return _to_call_result(call_result), call.access_list
+        return _to_call_result(call_result), tuple(
+            (at, tuple(slots)) for at, slots in entries
+        )
 
     def trace_block(
         self, block: bytes, tracer: TracerConfig, only: int | None = None
     ) -> list[Any]:
         """Trace a block's transactions. Raises TraceError and BlockInvalid."""
         try:
-            texts = self._native.trace_block(block, only, _tracer(tracer))
+            texts = self._native.trace_block(block, only, _native_tracer(tracer))
         except chandlery_native.Usage as error:
             raise TraceError(str(error)) from error
         except chandlery_native.Invalid as error:
             raise BlockInvalid(str(error)) from error
-        return [_trace(text) for text in texts]
+        return [_parse_trace(text) for text in texts]
 
 
 class NativeScratch:
-    """The Rust executor's implementation of `Scratch`, a disposable, writable copy of a
-    state.
+    """The Rust executor's implementation of `ScratchState`, a disposable, writable copy
+    of a state.
     """
 
     __slots__ = ("_native", "_nearby")
@@ -375,14 +384,18 @@ class NativeScratch:
         self._native.edit(native_overrides(changes))
 
     def run(self, call: Call, tracer: TracerConfig | None = None) -> CallResult:
-        asked = _call(call), tracer and _tracer(tracer), *_blobs(call)
+        call_args = (
+            _native_call(call),
+            tracer and _native_tracer(tracer),
+            *_native_blob_fields(call),
+        )
         try:
-            return _result(self._native.run(*asked))
+            return _to_call_result(self._native.run(*call_args))
         except chandlery_native.Usage as error:
             raise TraceError(str(error)) from error
 
     def begin_block(self, env: BlockEnv, parent: Hash32, beacon_root: Hash32) -> None:
-        self._native.begin_block(_env(env), parent, beacon_root)
+        self._native.begin_block(_native_env(env), parent, beacon_root)
 
     def end_block(self) -> None:
         self._native.end_block()
@@ -403,20 +416,18 @@ class NativeImporter:
 
     def __init__(self, directory: Path, genesis: Hash32) -> None:
         _require_snapshots()
-        self._native = _translating_errors(
+        self._native = _call_native(
             lambda: chandlery_native.Importer(directory, genesis)
         )
 
     def add(self, accounts: bytes, codes: Sequence[bytes]) -> None:
         try:
-            _translating_errors(lambda: self._native.add(accounts, codes))
+            _call_native(lambda: self._native.add(accounts, codes))
         except chandlery_native.Invalid as error:
             raise ChunkInvalid from error
 
     def finish(self, header: Header, digests: Sequence[Hash32]) -> Hash32:
-        return Hash32(
-            _translating_errors(lambda: self._native.finish(header.number, digests))
-        )
+        return Hash32(_call_native(lambda: self._native.finish(header.number, digests)))
 
     def close(self) -> None:
         self._native.close()
@@ -425,16 +436,16 @@ class NativeImporter:
 def _require_snapshots() -> None:
     if not hasattr(chandlery_native, "Importer"):
         raise ExecutorFailed(
-            f"this native executor is too old for snapshots: {how_to_get_native()}"
+            f"this native executor is too old for snapshots: {native_install_hint()}"
         )
 
 
-def _error(item: tuple[Hash32, str, str]) -> TxError:
+def _to_tx_error(item: tuple[Hash32, str, str]) -> TxError:
     digest, kind, message = item
     return TxError(digest, ErrorKind(kind), message)
 
 
-def _env(env: BlockEnv | Header) -> tuple[Any, ...]:
+def _native_env(env: BlockEnv | Header) -> tuple[Any, ...]:
     fields = (
         env.number,
         env.timestamp,
@@ -448,14 +459,14 @@ def _env(env: BlockEnv | Header) -> tuple[Any, ...]:
     return (fields, env.excess_blob_gas) if env.excess_blob_gas else fields
 
 
-def _to_build(
-    parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
+def _native_build_arguments(
+    parent: Header, env: BlockEnv, raw_txs: Sequence[bytes], limits: BuildLimits
 ) -> tuple[Any, ...]:
     amounts = (limits.gas, limits.bytes, limits.time_ms)
-    return parent.encoded, _env(env), raws, amounts
+    return parent.encoded, _native_env(env), raw_txs, amounts
 
 
-def _translating_errors(build: Callable[[], T]) -> T:
+def _call_native(build: Callable[[], T]) -> T:
     """Call a function of the Rust package, and convert its exceptions to UnknownState
     or ExecutorFailed.
     """
@@ -467,15 +478,15 @@ def _translating_errors(build: Callable[[], T]) -> T:
         raise ExecutorFailed(str(error)) from error
 
 
-def _built(item: tuple[Any, ...]) -> BuiltBlock:
+def _to_built_block(item: tuple[Any, ...]) -> BuiltBlock:
     block, executed, included, refused = item
-    refusals = tuple((position, _error(why)) for position, why in refused)
-    return BuiltBlock(block, _executed(executed), tuple(included), refusals)
+    refusals = tuple((position, _to_tx_error(why)) for position, why in refused)
+    return BuiltBlock(block, _to_execution_result(executed), tuple(included), refusals)
 
 
-def _executed(item: tuple[Any, ...]) -> Executed:
+def _to_execution_result(item: tuple[Any, ...]) -> ExecutionResult:
     digest, root, receipts, gas_used, created, validators, touched = item
-    return Executed(
+    return ExecutionResult(
         digest=digest,
         state_root=root,
         receipts=tuple(receipts),
@@ -486,7 +497,7 @@ def _executed(item: tuple[Any, ...]) -> Executed:
     )
 
 
-def _call(call: Call) -> tuple[Any, ...]:
+def _native_call(call: Call) -> tuple[Any, ...]:
     if not 0 <= call.value <= MAX_WORD:
         raise ValueError("the value of a call has at most 256 bits")
     return (
@@ -502,23 +513,23 @@ def _call(call: Call) -> tuple[Any, ...]:
     )
 
 
-def _blobs(call: Call) -> tuple[Any, ...]:
+def _native_blob_fields(call: Call) -> tuple[Any, ...]:
     return ((call.blob_hashes, call.blob_fee),) if call.blob_hashes else ()
 
 
-def _result(item: tuple[Any, ...]) -> CallResult:
-    output, gas_used, why, logs, gas_spent, trace = item
+def _to_call_result(item: tuple[Any, ...]) -> CallResult:
+    output, gas_used, reason, logs, gas_spent, trace = item
     return CallResult(
         output,
         gas_used,
-        why,
+        reason,
         tuple((at, tuple(topics), data) for at, topics, data in logs),
         gas_spent,
-        None if trace is None else _trace(trace),
+        None if trace is None else _parse_trace(trace),
     )
 
 
-def _trace(text: str) -> Any:
+def _parse_trace(text: str) -> Any:
     """Parse a trace, and describe its failed steps and frames as geth does."""
     return json.loads(text, object_hook=_describe_fault if '"fault"' in text else None)
 
@@ -526,7 +537,7 @@ def _trace(text: str) -> Any:
 def _describe_fault(entry: dict[str, Any]) -> dict[str, Any]:
     if "fault" not in entry:
         return entry
-    fault = Fault.from_json(entry.pop("fault"))
+    fault = InstructionFault.from_json(entry.pop("fault"))
     if "op" in entry:
         return entry | step_fields(fault, entry.get("refund", 0))
     return entry | {"error": frame_error(fault)}
@@ -548,7 +559,7 @@ def native_overrides(overrides: Overrides) -> list[tuple[Any, ...]]:
     ]
 
 
-def _tracer(tracer: TracerConfig) -> tuple[str, str]:
+def _native_tracer(tracer: TracerConfig) -> tuple[str, str]:
     return tracer.name, json.dumps(dict(tracer.options))
 
 
@@ -597,7 +608,7 @@ class NativeDevExecutor(NativeExecutor):
             raise ExecutorFailed(str(error)) from error
 
     @property
-    def held(self) -> tuple[int, int, int]:
+    def retained_counts(self) -> tuple[int, int, int]:
         """The sizes of the in-memory history, as (state versions, hash preimages,
         bytecodes).
         """
@@ -606,12 +617,12 @@ class NativeDevExecutor(NativeExecutor):
 
     def dump(self) -> dict[Address, GenesisAccount]:
         try:
-            found = self._native.dump()
+            native_dump = self._native.dump()
         except chandlery_native.Broken as error:
             raise ExecutorFailed(str(error)) from error
         return {
             at: GenesisAccount(balance, nonce, code, dict(slots))
-            for at, nonce, balance, code, slots in found
+            for at, nonce, balance, code, slots in native_dump
         }
 
     def set_chain_id(self, chain_id: int) -> None:
@@ -632,21 +643,21 @@ class ForkedNativeExecutor(NativeDevExecutor):
         ExecutorFailed.
         """
         self.number_ahead = number_ahead
-        more = {"number_ahead": number_ahead} if number_ahead else {}
+        extra_args = {"number_ahead": number_ahead} if number_ahead else {}
         document = {**genesis.to_json(), "alloc": {}, "txGasCap": has_gas_cap}
         encoded = json.dumps(document).encode()
         try:
             self._native = chandlery_native.DevExecutor(
-                encoded, first.encoded, forked=first.digest, **more
+                encoded, first.encoded, forked=first.digest, **extra_args
             )
         except (chandlery_native.Usage, chandlery_native.Broken) as error:
             raise ExecutorFailed(str(error)) from error
 
-    def missing(self) -> Missing:
+    def missing_state(self) -> MissingRemoteState:
         accounts, slots, digests = self._native.missing()
-        return Missing(tuple(accounts), tuple(slots), tuple(digests))
+        return MissingRemoteState(tuple(accounts), tuple(slots), tuple(digests))
 
-    def learn(self, known: Known) -> None:
+    def add_remote_state(self, known: FetchedRemoteState) -> None:
         self._native.learn(
             [(at, *account) for at, account in known.accounts.items()],
             [(at, slot, word) for (at, slot), word in known.slots.items()],

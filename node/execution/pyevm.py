@@ -7,8 +7,8 @@ blocks, which the node re-executes after a crash.
 
 The new trie nodes of a built or executed block stay in memory until the block is
 committed or discarded. Several such blocks can share a parent. Decoded transactions and
-their senders are cached across `recover`, `build` and `execute`. The executor starts no
-threads, and any thread may read its state views.
+their senders are cached across `recover_senders`, `build` and `execute`. The executor
+starts no threads, and any thread may read its state views.
 """
 
 import time
@@ -26,14 +26,14 @@ from chandlery.common.ethereum.rlp import RlpError
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
 from chandlery.node.chain.genesis import Genesis, GenesisAccount
-from chandlery.node.chain.hardforks import Hardfork, Rules
+from chandlery.node.chain.hardforks import EvmRules, Hardfork
 from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.execution.dev import (
-    Known,
-    Missing,
+    FetchedRemoteState,
+    MissingRemoteState,
     UncappedRules,
-    decode_marked,
-    is_marked,
+    decode_impersonated,
+    is_impersonated,
 )
 from chandlery.node.execution.executor import (
     MAX_PENDING_BLOCKS,
@@ -43,7 +43,7 @@ from chandlery.node.execution.executor import (
     BuildLimits,
     BuiltBlock,
     ErrorKind,
-    Executed,
+    ExecutionResult,
     ExecutorFailed,
     StateSettings,
     TxError,
@@ -51,30 +51,30 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.execution.reference.blocks import (
     BlockExecution,
-    Roots,
-    Uncommitted,
-    context_of,
-    differences,
-    executed_of,
+    ExecutionRoots,
+    UncommittedBlock,
+    block_context,
+    root_mismatches,
+    to_execution_result,
 )
 from chandlery.node.execution.reference.store import NO_STATE, StateStore, StoredHead
-from chandlery.node.execution.reference.view import ReferenceView, override
+from chandlery.node.execution.reference.view import ReferenceView, apply_overrides
 from chandlery.node.execution.reference.world import (
     EMPTY_CODE_HASH,
     WIPED_NODES,
     Account,
     ForkedWorld,
-    Remote,
+    RemoteStateCache,
     StoreAdditions,
     WorldState,
-    remove_nothings,
+    remove_empty_accounts,
 )
 from chandlery.node.execution.validation import (
     TRANSIENT_KINDS,
-    Admitted,
     TransactionError,
-    admit,
-    error_of,
+    ValidatedTransaction,
+    decode_and_validate,
+    to_tx_error,
     validate_stateless,
 )
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, Node
@@ -108,19 +108,19 @@ class PyEvmExecutor:
         self._allow_unprotected = genesis.consensus.allow_unprotected_txs
         self._store = store or StateStore(directory, genesis.digest)
         self._store.rules = genesis.consensus.rules
-        self._pending: dict[Hash32, Uncommitted] = {}
-        self._admitted: LRU[bytes, Admitted] = LRU(CACHED_TRANSACTIONS)
-        if self._store.durable is None:
-            self._begin(genesis)
+        self._pending: dict[Hash32, UncommittedBlock] = {}
+        self._decoded_cache: LRU[bytes, ValidatedTransaction] = LRU(CACHED_TRANSACTIONS)
+        if self._store.durable_head is None:
+            self._init_genesis(genesis)
 
     @property
     def head(self) -> tuple[int, Hash32]:
-        head = self._store.durable
+        head = self._store.durable_head
         if head is None:
             raise ExecutorFailed("the state has no genesis")
         return head.height, head.digest
 
-    def recover(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
+    def recover_senders(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
         return [self._recover(raw) for raw in raws]
 
     def build(
@@ -130,9 +130,9 @@ class PyEvmExecutor:
         after `limits.time_ms` has passed, and a single transaction that runs longer
         than that is rejected.
         """
-        head = self._readable(parent.digest)
+        head = self._readable_head(parent.digest)
         built, waiting = self._build(head, parent, env, raws, limits)
-        self._keep(waiting)
+        self._retain_pending(waiting)
         return built
 
     def _build(
@@ -140,9 +140,9 @@ class PyEvmExecutor:
         head: StoredHead,
         parent: Header,
         env: BlockEnv,
-        raws: Sequence[bytes],
+        raw_txs: Sequence[bytes],
         limits: BuildLimits,
-    ) -> tuple[BuiltBlock, Uncommitted]:
+    ) -> tuple[BuiltBlock, UncommittedBlock]:
         """Build a block on the state of `head`, but do not retain it for a later
         commit.
         """
@@ -151,66 +151,72 @@ class PyEvmExecutor:
         refused: list[tuple[int, TxError]] = []
         budget_s = limits.time_ms / 1000
         stop = time.monotonic() + budget_s
-        room = limits.bytes
-        for position, raw in enumerate(raws):
+        bytes_left = limits.bytes
+        for position, raw in enumerate(raw_txs):
             if time.monotonic() >= stop:
                 break
             try:
-                admitted = self._admit_to(execution, raw)
+                admitted = self._decode_for_block(execution, raw)
                 execution.validate_for_block(admitted)
                 gas = execution.total_gas + admitted.tx.gas_limit
                 fits = gas <= limits.gas and execution.has_room(admitted)
                 # Skip a transaction that does not fit into this block. Its nonce and
                 # balance are checked when a later block has room for it.
-                if fits and len(raw) <= room:
+                if fits and len(raw) <= bytes_left:
                     execution.validate(admitted)
                     execution.try_run(raw, admitted, budget_s)
                     included.append(position)
-                    room -= len(raw)
+                    bytes_left -= len(raw)
             except TransactionError as error:
                 if error.kind not in TRANSIENT_KINDS:
-                    refused.append((position, error_of(raw, error)))
+                    refused.append((position, to_tx_error(raw, error)))
         roots, sealed, finished = execution.finish(head.extra)
         header = _seal_header(parent, env, roots, execution.blob_gas)
-        executed = executed_of(header.digest, roots.state_root, execution, finished)
+        executed = to_execution_result(
+            header.digest, roots.state_root, execution, finished
+        )
         block = Block(header, tuple(execution.raws))
         built = BuiltBlock(block.encode(), executed, tuple(included), tuple(refused))
-        return built, Uncommitted(block, sealed, execution.world, executed)
+        return built, UncommittedBlock(block, sealed, execution.world, executed)
 
-    def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
+    def execute(self, block: bytes, time_ms: int | None = None) -> ExecutionResult:
         try:
             decoded = Block.decode(block)
         except (RlpError, ValueError) as error:
             raise BlockInvalid(f"the block is not decodable: {error}") from error
         header = decoded.header
-        held = self._pending.get(header.digest)
-        if held is not None:
+        pending = self._pending.get(header.digest)
+        if pending is not None:
             if (
-                held.block.transactions != decoded.transactions
+                pending.block.transactions != decoded.transactions
             ):  # The block hash covers only the header, so compare the bodies too.
                 raise BlockInvalid("the transactions are not those of the header")
-            return held.executed
-        head = self._readable(header.parent_hash)
-        execution = self._begin_block(head, BlockEnv.of(header))
+            return pending.executed
+        head = self._readable_head(header.parent_hash)
+        execution = self._begin_block(head, BlockEnv.from_header(header))
         end = inf if time_ms is None else time.monotonic() + time_ms / 1000
-        with execution.until(end):
+        with execution.time_limit(end):
             for position, raw in enumerate(decoded.transactions):
                 self._execute_one(execution, position, raw)
         roots, sealed, finished = execution.finish(head.extra)
-        wrong = differences(roots, _claims_of(header))
+        wrong = root_mismatches(roots, _claimed_roots(header))
         if wrong:
             raise BlockInvalid(f"block {header.number}: {wrong}")
-        executed = executed_of(header.digest, roots.state_root, execution, finished)
-        self._keep(Uncommitted(decoded, sealed, execution.world, executed))
+        executed = to_execution_result(
+            header.digest, roots.state_root, execution, finished
+        )
+        self._retain_pending(
+            UncommittedBlock(decoded, sealed, execution.world, executed)
+        )
         return executed
 
     def commit(self, digest: Hash32) -> None:
         """Commit an executed block. Raises UnknownState for an unknown hash."""
         entry = self._pending.get(digest)
         if entry is None:
-            self._at(digest)
+            self._stored_head(digest)
             return
-        newest = self._store.newest
+        newest = self._store.newest_head
         header = entry.block.header
         if newest is None or header.parent_hash != newest.digest:
             raise ExecutorFailed(
@@ -219,7 +225,7 @@ class PyEvmExecutor:
         self._add(entry)
         self._pending.clear()
 
-    def _add(self, entry: Uncommitted) -> None:
+    def _add(self, entry: UncommittedBlock) -> None:
         """Add a block's state to the store."""
         self._store.add(entry.head, entry.sealed.nodes, dict(entry.sealed.codes))
 
@@ -227,15 +233,15 @@ class PyEvmExecutor:
         self._pending.pop(digest, None)
 
     def view(self, digest: Hash32) -> ReferenceView:
-        head = self._readable(digest)
+        head = self._readable_head(digest)
         return ReferenceView(
-            self._store, head, self._chain_id, self._admit, self._build
+            self._store, head, self._chain_id, self._decode_checked, self._build
         )
 
     def close(self) -> None:
         self._store.close()
 
-    def _begin(self, genesis: Genesis) -> None:
+    def _init_genesis(self, genesis: Genesis) -> None:
         sealed = genesis_state(self._store, genesis.alloc)
         header = genesis.header
         if sealed.root != header.state_root:
@@ -244,46 +250,48 @@ class PyEvmExecutor:
         self._store.add(head, sealed.nodes, dict(sealed.codes))
         self._store.flush()
 
-    def _at(self, digest: Hash32) -> StoredHead:
+    def _stored_head(self, digest: Hash32) -> StoredHead:
         try:
-            return self._store.at_digest(digest)
+            return self._store.head_by_digest(digest)
         except KeyError:
             raise UnknownState(f"no state of block 0x{digest.hex()}") from None
 
-    def _readable(self, digest: Hash32) -> StoredHead:
+    def _readable_head(self, digest: Hash32) -> StoredHead:
         """Return the stored record of a committed block. Raise UnknownState if the
         block is unknown or its state is too old to be read.
         """
-        head = self._at(digest)
-        newest = self._store.newest or head
-        is_kept = self._settings.is_readable(head.height, newest.height)
-        if not is_kept or head.root == NO_STATE:
+        head = self._stored_head(digest)
+        newest = self._store.newest_head or head
+        is_in_window = self._settings.is_readable(head.height, newest.height)
+        if not is_in_window or head.root == NO_STATE:
             raise UnknownState(f"no state of block 0x{digest.hex()}")
         return head
 
     def _recover(self, raw: bytes) -> TxInfo | TxError:
         try:
-            return self._admit(raw).info
+            return self._decode_checked(raw).info
         except TransactionError as error:
-            return error_of(raw, error)
+            return to_tx_error(raw, error)
 
-    def _admit(self, raw: bytes) -> Admitted:
-        admitted = self._admitted.get(raw)
+    def _decode_checked(self, raw: bytes) -> ValidatedTransaction:
+        admitted = self._decoded_cache.get(raw)
         if admitted is None:
             allowed, rules = self._allow_unprotected, self._store.rules
-            admitted = admit(raw, self._chain_id, allowed, rules)
+            admitted = decode_and_validate(raw, self._chain_id, allowed, rules)
             if len(raw) <= MAX_CACHED_BYTES:
-                self._admitted[raw] = admitted
+                self._decoded_cache[raw] = admitted
         return admitted
 
-    def _admit_to(self, execution: BlockExecution, raw: bytes) -> Admitted:
+    def _decode_for_block(
+        self, execution: BlockExecution, raw: bytes
+    ) -> ValidatedTransaction:
         """Decode a transaction, and run the checks that need no account state. Raises
         TransactionError.
 
-        Unlike `_admit`, this method applies the rules of the current block's hard fork.
-        Those rules may be stricter than the genesis rules.
+        Unlike `_decode_checked`, this method applies the rules of the current block's
+        hard fork. Those rules may be stricter than the genesis rules.
         """
-        admitted, rules = self._admit(raw), execution.context.rules
+        admitted, rules = self._decode_checked(raw), execution.context.rules
         if rules != self._store.rules:
             validate_stateless(admitted.tx, rules)
         return admitted
@@ -294,15 +302,15 @@ class PyEvmExecutor:
             if record.parent == head.digest:
                 for slot, word in record.storage.items():
                     world.set_slot(VALIDATOR_CONTRACT, slot, word)
-                world.settle()
-        context = context_of(env, self._chain_id, self._store, head.root)
+                world.commit_changes()
+        context = block_context(env, self._chain_id, self._store, head.root)
         return BlockExecution(world, context, head.digest)
 
     def _execute_one(
         self, execution: BlockExecution, position: int, raw: bytes
     ) -> None:
         try:
-            admitted = self._admit_to(execution, raw)
+            admitted = self._decode_for_block(execution, raw)
             execution.validate(admitted)
         except TransactionError as error:
             raise BlockInvalid(
@@ -312,8 +320,8 @@ class PyEvmExecutor:
             raise BlockInvalid(f"transaction {position} exceeds the block's gas limit")
         execution.run(raw, admitted)
 
-    def _keep(self, entry: Uncommitted) -> None:
-        newest = self._store.newest
+    def _retain_pending(self, entry: UncommittedBlock) -> None:
+        newest = self._store.newest_head
         if newest is not None and entry.head.height <= newest.height:
             return  # A block at or below the head cannot be committed again.
         while len(self._pending) >= MAX_PENDING_BLOCKS:
@@ -326,17 +334,17 @@ def genesis_state(
 ) -> StoreAdditions:
     """Build the genesis state from its allocation."""
     world = WorldState(store, EMPTY_TRIE_ROOT)
-    for at, account in alloc.items():
-        world.set(at, Account(account.nonce, account.balance))
+    for address, account in alloc.items():
+        world.set(address, Account(account.nonce, account.balance))
         if account.code:
-            world.set_code(at, account.code)
+            world.set_code(address, account.code)
         for slot, value in account.storage.items():
-            world.set_slot(at, slot, value)
+            world.set_slot(address, slot, value)
     return world.seal()
 
 
-def _claims_of(header: Header) -> Roots:
-    return Roots(
+def _claimed_roots(header: Header) -> ExecutionRoots:
+    return ExecutionRoots(
         header.state_root,
         header.transactions_root,
         header.receipts_root,
@@ -346,7 +354,9 @@ def _claims_of(header: Header) -> Roots:
     )
 
 
-def _seal_header(parent: Header, env: BlockEnv, roots: Roots, blob_gas: int) -> Header:
+def _seal_header(
+    parent: Header, env: BlockEnv, roots: ExecutionRoots, blob_gas: int
+) -> Header:
     return Header(
         parent_hash=parent.digest,
         coinbase=env.coinbase,
@@ -366,7 +376,7 @@ def _seal_header(parent: Header, env: BlockEnv, roots: Roots, blob_gas: int) -> 
     )
 
 
-Name = tuple[Address, int | None]
+StateKey = tuple[Address, int | None]
 """Identifies an account as (address, None), or a storage slot as (address, slot)."""
 
 
@@ -380,7 +390,7 @@ class _Layer:
     head: StoredHead
     nodes: tuple[bytes, ...]
     codes: tuple[bytes, ...]
-    names: tuple[Name, ...]
+    names: tuple[StateKey, ...]
 
 
 class MemoryStore(StateStore):
@@ -399,17 +409,17 @@ class MemoryStore(StateStore):
         self._heads: dict[int, StoredHead] = {}
         self._heights: dict[Hash32, int] = {}
         self._layers: list[_Layer] = []
-        self.names: dict[Name, None] = {}
+        self.state_keys: dict[StateKey, None] = {}
 
     @property
-    def durable(self) -> StoredHead | None:
+    def durable_head(self) -> StoredHead | None:
         """The record of the latest committed block. It always equals `newest`, because
         this in-memory store has no writes waiting for a disk.
         """
-        return self.newest
+        return self.newest_head
 
     @property
-    def newest(self) -> StoredHead | None:
+    def newest_head(self) -> StoredHead | None:
         """The record of the latest committed block, or None if there is none."""
         return self._layers[-1].head if self._layers else None
 
@@ -424,7 +434,7 @@ class MemoryStore(StateStore):
         """Return bytecode by its hash. Raises KeyError."""
         return b"" if digest == EMPTY_CODE_HASH else self._all_codes[digest]
 
-    def at_digest(self, digest: Hash32) -> StoredHead:
+    def head_by_digest(self, digest: Hash32) -> StoredHead:
         """Return the record of a committed block by hash. Raises KeyError."""
         return self._heads[self._heights[digest]]
 
@@ -432,7 +442,7 @@ class MemoryStore(StateStore):
         """Return the block hash at a height. Raises KeyError."""
         return self._heads[height].digest
 
-    def rules_at(self, root: Hash32, height: int) -> Rules:
+    def rules_at(self, root: Hash32, height: int) -> EvmRules:
         """Return the genesis rules, since a dev chain never changes its hard fork."""
         return self.rules
 
@@ -442,25 +452,25 @@ class MemoryStore(StateStore):
         """Commit the new trie nodes and bytecode of a block or of a direct
         state edit.
         """
-        self.add_named(head, nodes, codes, iter(()))
+        self.add_with_keys(head, nodes, codes, iter(()))
 
-    def add_named(
+    def add_with_keys(
         self,
         head: StoredHead,
         nodes: dict[bytes, Node],
         codes: Mapping[bytes, bytes],
-        names: Iterator[Name],
+        names: Iterator[StateKey],
     ) -> None:
         """Commit like `add`, and also record the changed addresses and slots."""
         layer = _Layer(
             head,
             tuple(at for at in nodes if at not in self._all_nodes),
             tuple(at for at in codes if at not in self._all_codes),
-            tuple(dict.fromkeys(n for n in names if n not in self.names)),
+            tuple(dict.fromkeys(n for n in names if n not in self.state_keys)),
         )
         self._all_nodes.update(nodes)
         self._all_codes.update(codes)
-        self.names.update(dict.fromkeys(layer.names))
+        self.state_keys.update(dict.fromkeys(layer.names))
         self._layers.append(layer)
         self._heads[head.height] = head
         self._heights[head.digest] = head.height
@@ -473,11 +483,11 @@ class MemoryStore(StateStore):
         return other
 
     @property
-    def held(self) -> tuple[int, int, int, int]:
+    def retained_counts(self) -> tuple[int, int, int, int]:
         """The sizes of the store's contents, as (state versions, changed addresses and
         slots, bytecodes, trie nodes).
         """
-        parts = (self._layers, self.names, self._all_codes, self._all_nodes)
+        parts = (self._layers, self.state_keys, self._all_codes, self._all_nodes)
         layers, names, codes, nodes = map(len, parts)
         return layers, names, codes, nodes
 
@@ -487,7 +497,7 @@ class MemoryStore(StateStore):
         """
         return len(self._layers)
 
-    def cut(self, depth: int) -> None:
+    def rollback_to(self, depth: int) -> None:
         """Roll the store back, so that only the oldest `depth` state
         versions remain.
         """
@@ -499,7 +509,7 @@ class MemoryStore(StateStore):
             for code in layer.codes:
                 del self._all_codes[code]
             for name in layer.names:
-                del self.names[name]
+                del self.state_keys[name]
             self._heights.pop(layer.head.digest, None)
             self._heads.pop(layer.head.height, None)
         del self._layers[depth:]
@@ -521,7 +531,7 @@ class ForkedStore(MemoryStore):
 
     def __init__(self) -> None:
         super().__init__()
-        self.remote = Remote()
+        self.remote = RemoteStateCache()
         self._all_nodes.update(WIPED_NODES)
 
     def world(self, root: Hash32) -> WorldState:
@@ -534,8 +544,8 @@ class ForkedStore(MemoryStore):
         """Return bytecode by its hash, whether it was deployed locally or fetched from
         the remote chain. Raises KeyError.
         """
-        found = self.remote.codes.get(digest)
-        return super().code(digest) if found is None else found
+        remote_code = self.remote.codes.get(digest)
+        return super().code(digest) if remote_code is None else remote_code
 
     def digest_at(self, height: int) -> Hash32:
         """Return the block hash at a height. Hashes from before the fork point come
@@ -561,17 +571,19 @@ class PyEvmDevExecutor(PyEvmExecutor):
     ) -> None:
         self._memory = memory or MemoryStore()
         super().__init__(Path(), genesis, self._memory)
-        kind, rules = Rules if has_gas_cap else UncappedRules, self._memory.rules
+        kind, rules = EvmRules if has_gas_cap else UncappedRules, self._memory.rules
         self._memory.rules = kind(rules.fork, rules.max_code_bytes, has_blobs=True)
 
     def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
         newest = self._newest()
         world = self._memory.world(newest.root)
-        override(world, changes)
-        remove_nothings(world, changes)
+        apply_overrides(world, changes)
+        remove_empty_accounts(world, changes)
         sealed = world.seal()
         head = replace(newest, root=sealed.root)
-        self._memory.add_named(head, sealed.nodes, sealed.codes, _changed(world))
+        self._memory.add_with_keys(
+            head, sealed.nodes, sealed.codes, _changed_keys(world)
+        )
         self._pending.clear()
 
     def skip_to(self, number: int, digests: Sequence[Hash32]) -> None:
@@ -584,72 +596,76 @@ class PyEvmDevExecutor(PyEvmExecutor):
         return self._memory.depth()
 
     def rewind(self, mark: int) -> None:
-        self._memory.cut(mark)
+        self._memory.rollback_to(mark)
         self._pending.clear()
-        self._admitted.clear()
+        self._decoded_cache.clear()
 
     @property
-    def held(self) -> tuple[int, int, int, int]:
+    def retained_counts(self) -> tuple[int, int, int, int]:
         """The sizes of the in-memory history, as (state versions, changed addresses and
         slots, bytecodes, trie nodes).
         """
-        return self._memory.held
+        return self._memory.retained_counts
 
     def dump(self) -> dict[Address, GenesisAccount]:
         root = self._newest().root
         world = self._memory.world(root)
         storages: dict[Address, dict[int, int]] = {}
-        for at, slot in self._memory.names:
-            kept = storages.setdefault(at, {})
-            value = 0 if slot is None else world.slot(at, slot)
+        for address, slot in self._memory.state_keys:
+            account_storage = storages.setdefault(address, {})
+            value = 0 if slot is None else world.slot(address, slot)
             if slot is not None and value:
-                kept[slot] = value
-        found = {}
-        for at, storage in sorted(storages.items()):
-            account = self._memory.account(root, at)
+                account_storage[slot] = value
+        accounts = {}
+        for address, storage in sorted(storages.items()):
+            account = self._memory.account(root, address)
             if account is not None:
                 code = self._memory.code(account.code_hash)
-                found[at] = GenesisAccount(
+                accounts[address] = GenesisAccount(
                     account.balance, account.nonce, code, dict(sorted(storage.items()))
                 )
-        return found
+        return accounts
 
     def set_chain_id(self, chain_id: int) -> None:
         self._chain_id = chain_id
-        self._admitted.clear()
+        self._decoded_cache.clear()
 
-    def _add(self, entry: Uncommitted) -> None:
-        sealed, names = entry.sealed, _changed(entry.world)
-        self._memory.add_named(entry.head, sealed.nodes, sealed.codes, names)
+    def _add(self, entry: UncommittedBlock) -> None:
+        sealed, names = entry.sealed, _changed_keys(entry.world)
+        self._memory.add_with_keys(entry.head, sealed.nodes, sealed.codes, names)
 
-    def _begin(self, genesis: Genesis) -> None:
-        super()._begin(genesis)
-        for at, account in genesis.alloc.items():
-            self._memory.names[at, None] = None
-            self._memory.names.update(dict.fromkeys((at, s) for s in account.storage))
+    def _init_genesis(self, genesis: Genesis) -> None:
+        super()._init_genesis(genesis)
+        for address, account in genesis.alloc.items():
+            self._memory.state_keys[address, None] = None
+            self._memory.state_keys.update(
+                dict.fromkeys((address, s) for s in account.storage)
+            )
 
     def _newest(self) -> StoredHead:
-        newest = self._memory.newest
+        newest = self._memory.newest_head
         if newest is None:
             raise ExecutorFailed("the state has no genesis")
         return newest
 
-    def _admit(self, raw: bytes) -> Admitted:
-        admitted = self._admitted.get(raw)
+    def _decode_checked(self, raw: bytes) -> ValidatedTransaction:
+        admitted = self._decoded_cache.get(raw)
         if admitted is None:
-            admitted = self._admitted[raw] = self._admit_either(raw)
+            admitted = self._decoded_cache[raw] = self._decode_signed_or_impersonated(
+                raw
+            )
         return admitted
 
-    def _admit_either(self, raw: bytes) -> Admitted:
-        if not is_marked(raw):
+    def _decode_signed_or_impersonated(self, raw: bytes) -> ValidatedTransaction:
+        if not is_impersonated(raw):
             allowed, rules = self._allow_unprotected, self._memory.rules
-            return admit(raw, self._chain_id, allowed, rules)
+            return decode_and_validate(raw, self._chain_id, allowed, rules)
         try:
-            tx, sender = decode_marked(raw)
+            tx, sender = decode_impersonated(raw)
         except ValueError as error:
             raise TransactionError(ErrorKind.BAD_SIGNATURE, str(error)) from None
         validate_stateless(tx, self._memory.rules)
-        return Admitted(tx, sender, is_impersonated=True)
+        return ValidatedTransaction(tx, sender, is_impersonated=True)
 
 
 class ForkedPyEvmExecutor(PyEvmDevExecutor):
@@ -664,32 +680,32 @@ class ForkedPyEvmExecutor(PyEvmDevExecutor):
         number_ahead: int = 0,
         has_gas_cap: bool = True,
     ) -> None:
-        self._first = first
+        self._fork_header = first
         self._forked = ForkedStore()
         self._forked.number_ahead = self.number_ahead = number_ahead
         super().__init__(genesis, self._forked, has_gas_cap)
 
-    def missing(self) -> Missing:
-        return self._forked.remote.missing()
+    def missing_state(self) -> MissingRemoteState:
+        return self._forked.remote.missing_state()
 
-    def learn(self, known: Known) -> None:
-        self._forked.remote.learn(known)
+    def add_remote_state(self, known: FetchedRemoteState) -> None:
+        self._forked.remote.add_remote_state(known)
 
-    def _begin(self, genesis: Genesis) -> None:
-        first = self._first
+    def _init_genesis(self, genesis: Genesis) -> None:
+        first = self._fork_header
         head = StoredHead(first.number, first.digest, EMPTY_TRIE_ROOT, first.extra_data)
         self._forked.add(head, {}, {})
 
 
-def _changed(world: WorldState) -> Iterator[Name]:
+def _changed_keys(world: WorldState) -> Iterator[StateKey]:
     """Yield (address, None) for each account and (address, slot) for each storage slot
     that was modified in `world`.
     """
-    for at, account in world.accounts.items():
-        if account != world.base.get(at):
-            yield at, None
-    for at, storage in world.storages.items():
+    for address, account in world.accounts.items():
+        if account != world.base.get(address):
+            yield address, None
+    for address, storage in world.storages.items():
         for slot, value in storage.values.items():
             if value != storage.base.get(slot, 0):
-                yield at, None
-                yield at, slot
+                yield address, None
+                yield address, slot

@@ -5,13 +5,13 @@ from typing import Any
 
 from chandlery.node.chain.block import PARENT_BEACON_BLOCK_ROOT, Block, Header
 from chandlery.node.execution.executor import (
-    BEACON_ROOTS,
-    HISTORY,
+    BEACON_ROOTS_CONTRACT,
+    HISTORY_CONTRACT,
     TOUCH_TRACER,
     AccountOverride,
     BlockEnv,
     Overrides,
-    Scratch,
+    ScratchState,
     StateView,
     TracerConfig,
 )
@@ -21,7 +21,9 @@ RING_SLOTS = 8_191
 """The length of the ring buffers of the system contracts (EIP-2935 and EIP-4788)."""
 
 
-def state_before(parent: StateView, block: Block, index: int, env: BlockEnv) -> Scratch:
+def state_before(
+    parent: StateView, block: Block, index: int, env: BlockEnv
+) -> ScratchState:
     """Return a writable copy of the state just before transaction `index` of `block`.
 
     `parent` is the state after the parent block. Calls on the copy see `env`, which may
@@ -33,32 +35,36 @@ def state_before(parent: StateView, block: Block, index: int, env: BlockEnv) -> 
     scratch = parent.scratch(env)
     scratch.edit(_system_changes(parent, block.header))
     for touched in parent.trace_block(earlier.encode(), TracerConfig(TOUCH_TRACER)):
-        scratch.edit(_changes(touched["accounts"]))
+        scratch.edit(_to_overrides(touched["accounts"]))
     return scratch
 
 
 def _system_changes(parent: StateView, header: Header) -> Overrides:
     """Return the changes of the system calls that precede a block's transactions."""
-    env = BlockEnv.of(header)
-    opened = parent.scratch(env)
-    opened.begin_block(env, header.parent_hash, PARENT_BEACON_BLOCK_ROOT)
+    env = BlockEnv.from_header(header)
+    scratch = parent.scratch(env)
+    scratch.begin_block(env, header.parent_hash, PARENT_BEACON_BLOCK_ROOT)
     ring = header.timestamp % RING_SLOTS
     written = {
-        BEACON_ROOTS: (ring, ring + RING_SLOTS),
-        HISTORY: ((header.number - 1) % RING_SLOTS,),
+        BEACON_ROOTS_CONTRACT: (ring, ring + RING_SLOTS),
+        HISTORY_CONTRACT: ((header.number - 1) % RING_SLOTS,),
     }
     return {
-        at: AccountOverride(state_diff={slot: opened.slot(at, slot) for slot in slots})
+        at: AccountOverride(state_diff={slot: scratch.slot(at, slot) for slot in slots})
         for at, slots in written.items()
-        if opened.code(at)
+        if scratch.code(at)
     }
 
 
-def _changes(accounts: Mapping[str, Any]) -> Overrides:
+def _to_overrides(accounts: Mapping[str, Any]) -> Overrides:
     """Convert one transaction's output of TOUCH_TRACER to state overrides."""
     changes = {}
     for name, entry in accounts.items():
-        at, before, after = bytes.fromhex(name[2:]), entry["before"], entry["after"]
+        address, before, after = (
+            bytes.fromhex(name[2:]),
+            entry["before"],
+            entry["after"],
+        )
         slots = {
             int(slot, 16): int(new, 16)
             for slot, (old, new) in entry["slots"].items()
@@ -66,10 +72,10 @@ def _changes(accounts: Mapping[str, Any]) -> Overrides:
         }
         if after is None:
             if any(value not in ("0x", "0x0") for value in before.values()):
-                changes[Address(at)] = AccountOverride(0, 0, b"", state={})
+                changes[Address(address)] = AccountOverride(0, 0, b"", state={})
         elif after != before or slots:
             has_new_code = after["code"] != before["code"]
-            changes[Address(at)] = AccountOverride(
+            changes[Address(address)] = AccountOverride(
                 balance=int(after["balance"], 16),
                 nonce=int(after["nonce"], 16),
                 code=bytes.fromhex(after["code"][2:]) if has_new_code else None,

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
 
-from chandlery.common.installed import how_to_get, how_to_get_native
+from chandlery.common.installed import install_hint, native_install_hint
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.execution.chunks import Importer
@@ -28,7 +28,7 @@ CORRUPTION_MESSAGES = (
     "failed to fill whole buffer",  # This error means that the file is truncated.
 )
 
-NUMBER_AHEAD_WARNING = (
+BLOCK_NUMBER_OFFSET_WARNING = (
     "contracts see the rollup's own block numbers, not those of the chain below: for "
     "these take a newer build of the native executor, or the executor pyevm"
 )
@@ -56,18 +56,19 @@ def open_executor(
     repeats every execution as a cross-check. Raises ExecutorUnavailable and
     ExecutorFailed.
     """
-    chosen = choose(kind)
+    resolved_kind = choose_executor(kind)
     settings = settings or StateSettings()
-    executor = _open(chosen, directory / chosen, genesis, settings)
+    executor = _open(resolved_kind, directory / resolved_kind, genesis, settings)
     if not verify_with:
         return executor
     from chandlery.node.execution.verifying import VerifyingExecutor
 
-    second = choose(verify_with)
-    if second == chosen:
+    second = choose_executor(verify_with)
+    if second == resolved_kind:
         executor.close()
         raise ExecutorUnavailable(
-            f"the executor {chosen} cannot verify itself: name another to verify with"
+            f"the executor {resolved_kind} cannot verify itself: name another to "
+            "verify with"
         )
     other = _open(second, directory / second, genesis, settings)
     return VerifyingExecutor(executor, other)
@@ -77,14 +78,14 @@ def open_importer(kind: str, directory: Path, genesis: Genesis) -> Importer:
     """Return an importer that writes a state snapshot into `directory`, where
     `open_executor` can later open it. Raises ExecutorUnavailable and ExecutorFailed.
     """
-    chosen = choose(kind)
-    if chosen == "native":
+    resolved_kind = choose_executor(kind)
+    if resolved_kind == "native":
         from chandlery.node.execution.native import NativeImporter
 
-        return NativeImporter(directory / chosen, genesis.digest)
+        return NativeImporter(directory / resolved_kind, genesis.digest)
     from chandlery.node.execution.reference.snapshot import ReferenceImporter
 
-    return ReferenceImporter(directory / chosen, genesis.digest)
+    return ReferenceImporter(directory / resolved_kind, genesis.digest)
 
 
 def open_dev_executor(
@@ -94,7 +95,7 @@ def open_dev_executor(
     whether the Osaka hard fork's gas cap per transaction (EIP-7825) is enforced. Raises
     ExecutorUnavailable.
     """
-    if choose(kind) == "native":
+    if choose_executor(kind) == "native":
         from chandlery.node.execution.native import NativeDevExecutor
 
         native: DevExecutor = NativeDevExecutor(genesis, has_gas_cap)
@@ -118,13 +119,15 @@ def open_forked_executor(
     represents the remote block at the fork point. `number_ahead` is the offset that the
     NUMBER opcode adds to the block height. Raises ExecutorUnavailable.
     """
-    if number_ahead and choose(kind) == "native" and _lacks_number_ahead():
+    if number_ahead and choose_executor(kind) == "native" and _lacks_number_ahead():
         if kind == "auto":
             kind = "pyevm"
         else:
-            logging.getLogger("chandlery.dev").warning("fork: %s", NUMBER_AHEAD_WARNING)
+            logging.getLogger("chandlery.dev").warning(
+                "fork: %s", BLOCK_NUMBER_OFFSET_WARNING
+            )
             number_ahead = 0
-    if choose(kind) == "native":
+    if choose_executor(kind) == "native":
         from chandlery.node.execution.native import ForkedNativeExecutor
 
         native: ForkedExecutor = ForkedNativeExecutor(
@@ -136,7 +139,7 @@ def open_forked_executor(
     return ForkedPyEvmExecutor(genesis, first, number_ahead, has_gas_cap)
 
 
-def choose(kind: str) -> str:
+def choose_executor(kind: str) -> str:
     """Return the executor to use, "native" or "pyevm", for a setting that may also be
     "auto". Raises ExecutorUnavailable if the executor is unknown, not installed or
     outdated.
@@ -150,17 +153,17 @@ def choose(kind: str) -> str:
         return "native" if has_native else "pyevm"
     if kind == "native" and find_spec(NATIVE_DISTRIBUTION) is None:
         raise ExecutorUnavailable(
-            f"the native executor is not installed: {how_to_get_native()}, or choose "
+            f"the native executor is not installed: {native_install_hint()}, or choose "
             "the executor pyevm"
         )
     if kind == "native" and _is_outdated():
         raise ExecutorUnavailable(
-            f"the native executor here is an older build: {how_to_get_native()}, or "
+            f"the native executor here is an older build: {native_install_hint()}, or "
             "choose the executor pyevm"
         )
     if kind == "pyevm" and find_spec("eth") is None:
         raise ExecutorUnavailable(
-            f"py-evm is not installed: {how_to_get('py-evm')}, or choose native"
+            f"py-evm is not installed: {install_hint('py-evm')}, or choose native"
         )
     return kind
 
@@ -178,20 +181,21 @@ def _lacks_number_ahead() -> bool:
     """
     import chandlery_native
 
-    takes = chandlery_native.DevExecutor.__text_signature__ or ""
-    return "number_ahead" not in takes
+    signature = chandlery_native.DevExecutor.__text_signature__ or ""
+    return "number_ahead" not in signature
 
 
-def slowness(kind: str) -> str:
+def slow_executor_hint(kind: str) -> str:
     """Return a hint on how to install the fast Rust executor, or "" if no hint is
     needed.
 
     The hint is needed if `kind` is "auto" and the slow py-evm executor was selected.
     """
-    if kind != "auto" or choose(kind) == "native":
+    if kind != "auto" or choose_executor(kind) == "native":
         return ""
     return (
-        f"the native executor is several times faster; to get it, {how_to_get_native()}"
+        "the native executor is several times faster; to get it, "
+        f"{native_install_hint()}"
     )
 
 
@@ -202,36 +206,36 @@ def _open(
     a fresh state. The node then rebuilds the state by re-executing its blocks.
     """
     try:
-        return _open_as_it_is(kind, directory, genesis, settings)
+        return _open_without_repair(kind, directory, genesis, settings)
     except BaseException as error:
-        if not _is_damage(error):
+        if not _is_corruption(error):
             raise
-        aside = directory.with_name(f"{directory.name}.damaged")
-        shutil.rmtree(aside, ignore_errors=True)
-        directory.rename(aside)
+        damaged_dir = directory.with_name(f"{directory.name}.damaged")
+        shutil.rmtree(damaged_dir, ignore_errors=True)
+        directory.rename(damaged_dir)
         log.warning(
             "the state in %s is damaged (%s): it is computed again from the blocks; "
             "the damaged files are in %s until you remove them",
             directory,
             error,
-            aside,
+            damaged_dir,
         )
-    return _open_as_it_is(kind, directory, genesis, settings)
+    return _open_without_repair(kind, directory, genesis, settings)
 
 
-def _is_damage(error: BaseException) -> bool:
+def _is_corruption(error: BaseException) -> bool:
     """Return whether an error means a corrupt state file rather than a disk failure. In
     the native executor, a corrupt page can also cause a Rust panic.
     """
     if type(error).__name__ == "PanicException":
         return True
-    said = str(error).lower()
+    message = str(error).lower()
     return isinstance(error, ExecutorFailed) and any(
-        word in said for word in CORRUPTION_MESSAGES
+        word in message for word in CORRUPTION_MESSAGES
     )
 
 
-def _open_as_it_is(
+def _open_without_repair(
     kind: str, directory: Path, genesis: Genesis, settings: StateSettings
 ) -> Executor:
     if kind == "native":
@@ -253,15 +257,15 @@ def select_crypto(wanted: str) -> None:
         return
     if not hasattr(native, "select_crypto"):
         if wanted == "library":
-            remedy = how_to_get_native()
+            remedy = native_install_hint()
             log.warning("this native executor ignores [executor] crypto: %s", remedy)
         return
-    chosen, failed = native.select_crypto(wanted)
+    selected, failed = native.select_crypto(wanted)
     if failed:
-        log.error("the %s code failed its self-test here; %s is used", failed, chosen)
+        log.error("the %s code failed its self-test here; %s is used", failed, selected)
 
 
-def cpu_s() -> dict[str, float]:
+def native_cpu_seconds() -> dict[str, float]:
     """Return the native package's CPU seconds per phase (recover, execute, roots,
     commit, checkpoint) over all threads, or {} if the package is not loaded.
     """
@@ -294,11 +298,16 @@ def encoded_receipts(
     header = block.header
     if header.blob_gas_used:
         return None
-    place = (header.number, header.digest, header.timestamp, header.base_fee_per_gas)
+    block_fields = (
+        header.number,
+        header.digest,
+        header.timestamp,
+        header.base_fee_per_gas,
+    )
     assert native is not None
     try:
         encoded: bytes = native.receipts_json(
-            place, block.transactions, receipts, senders
+            block_fields, block.transactions, receipts, senders
         )
     except native.Usage as error:
         raise ValueError(str(error)) from error

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from chandlery.common.ethereum import rlp
-from chandlery.node.chain.hardforks import Hardfork, Rules
+from chandlery.node.chain.hardforks import EvmRules, Hardfork
 from chandlery.node.chain.transaction import (
     BLOB,
     LEGACY,
@@ -63,7 +63,7 @@ BLOB_VERSION = 1
 DELEGATION_PREFIX = b"\xef\x01\x00"
 DELEGATION_BYTES = 23
 
-PRAGUE = Rules()
+PRAGUE = EvmRules()
 """The default EVM rules, those of the Prague hard fork, with which every network
 starts.
 """
@@ -85,7 +85,7 @@ class TransactionError(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Admitted:
+class ValidatedTransaction:
     """A transaction that passed the stateless checks, with its recovered sender."""
 
     tx: Transaction
@@ -110,17 +110,17 @@ class Admitted:
         )
 
 
-def admit(
-    raw: bytes, chain_id: int, allow_unprotected: bool = False, rules: Rules = PRAGUE
-) -> Admitted:
+def decode_and_validate(
+    raw: bytes, chain_id: int, allow_unprotected: bool = False, rules: EvmRules = PRAGUE
+) -> ValidatedTransaction:
     """Check a raw transaction and recover its sender. Raises TransactionError."""
     tx = _decode(raw, rules.has_blobs)
     _validate_signature(tx, chain_id, allow_unprotected)
     validate_stateless(tx, rules)
-    return Admitted(tx, _sender(tx, raw))
+    return ValidatedTransaction(tx, _recover_sender(tx, raw))
 
 
-def validate_stateless(tx: Transaction, rules: Rules = PRAGUE) -> None:
+def validate_stateless(tx: Transaction, rules: EvmRules = PRAGUE) -> None:
     """Run the transaction checks that need no account state, except the signature
     check. Raises TransactionError.
     """
@@ -167,25 +167,25 @@ def validate_stateless(tx: Transaction, rules: Rules = PRAGUE) -> None:
         )
 
 
-def _validate_blobs(tx: Transaction, rules: Rules) -> None:
+def _validate_blobs(tx: Transaction, rules: EvmRules) -> None:
     if rules.fork < Hardfork.CANCUN:
         raise TransactionError(
             ErrorKind.UNSUPPORTED_TYPE, "blob transactions (EIP-4844) came with cancun"
         )
-    if problem := problem_of_blobs(tx.blob_hashes, rules):
+    if problem := blob_hash_error(tx.blob_hashes, rules):
         raise TransactionError(ErrorKind.BLOBS, problem)
 
 
-def problem_of_blobs(hashes: Sequence[Hash32], rules: Rules) -> str:
+def blob_hash_error(hashes: Sequence[Hash32], rules: EvmRules) -> str:
     """Return geth's error message for invalid blob hashes, or "" if valid."""
-    count, most = len(hashes), rules.max_blobs_at_once
+    count, max_blobs = len(hashes), rules.max_blobs_per_transaction
     if not count:
         return "blob transaction missing blob hashes"
-    if count > most:
-        return f"too many blobs in transaction (have {count}, permitted {most})"
-    for at, versioned in enumerate(hashes):
+    if count > max_blobs:
+        return f"too many blobs in transaction (have {count}, permitted {max_blobs})"
+    for index, versioned in enumerate(hashes):
         if versioned[0] != BLOB_VERSION:
-            return f"blob {at} has invalid hash version"
+            return f"blob {index} has invalid hash version"
     return ""
 
 
@@ -245,7 +245,7 @@ def validate_stateful(
 
 def intrinsic_gas(tx: Transaction, fork: Hardfork = PRAGUE.fork) -> int:
     """Return the gas charged before a transaction runs, including initcode costs."""
-    gas = GAS_TRANSACTION + GAS_TOKEN * _tokens(tx.data)
+    gas = GAS_TRANSACTION + GAS_TOKEN * _calldata_tokens(tx.data)
     if not tx.to:
         gas += GAS_CREATE
         if fork >= Hardfork.SHANGHAI:
@@ -260,7 +260,7 @@ def floor_gas(data: bytes, fork: Hardfork = PRAGUE.fork) -> int:
     return (
         0
         if fork < Hardfork.PRAGUE
-        else GAS_TRANSACTION + GAS_FLOOR_TOKEN * _tokens(data)
+        else GAS_TRANSACTION + GAS_FLOOR_TOKEN * _calldata_tokens(data)
     )
 
 
@@ -276,12 +276,12 @@ def max_cost(tx: Transaction) -> int:
     return tx.value + tx.gas_limit * tx.max_fee + tx.blob_gas * tx.blob_fee
 
 
-def error_of(raw: bytes, error: TransactionError) -> TxError:
+def to_tx_error(raw: bytes, error: TransactionError) -> TxError:
     """Convert a validation error to the `TxError` for a raw transaction."""
     return TxError(keccak256(raw), error.kind, str(error))
 
 
-def _tokens(data: bytes) -> int:
+def _calldata_tokens(data: bytes) -> int:
     zeros = data.count(0)
     return zeros + TOKENS_NONZERO * (len(data) - zeros)
 
@@ -332,10 +332,10 @@ def _validate_signature(
         raise TransactionError(ErrorKind.BAD_SIGNATURE, "r or s is out of range")
 
 
-def _sender(tx: Transaction, raw: bytes) -> Address:
-    words = tx.r.to_bytes(32, "big") + tx.s.to_bytes(32, "big")
+def _recover_sender(tx: Transaction, raw: bytes) -> Address:
+    signature_bytes = tx.r.to_bytes(32, "big") + tx.s.to_bytes(32, "big")
     try:
-        return recover(_signing_hash(tx, raw), words + bytes((tx.y_parity,)))
+        return recover(_signing_hash(tx, raw), signature_bytes + bytes((tx.y_parity,)))
     except SignatureError as error:
         raise TransactionError(ErrorKind.BAD_SIGNATURE, str(error)) from None
 

@@ -20,7 +20,7 @@ from chandlery.node.execution.executor import (
     BlockInvalid,
     BuildLimits,
     BuiltBlock,
-    Executed,
+    ExecutionResult,
     Executor,
     ExecutorFailed,
     StateView,
@@ -28,7 +28,7 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.primitives.types import Hash32
 
-VERIFYING_FACTOR = 2
+VERIFY_TIME_FACTOR = 2
 """One executor builds a block, and a second executor verifies it. The time limit for
 verifying is this multiple of the time limit for building.
 """
@@ -61,13 +61,13 @@ class VerifyingExecutor:
         """
         return min(self._first.head, self._second.head)
 
-    def recover(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
+    def recover_senders(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
         """Check transactions with both executors. Raises ExecutorsDisagree."""
-        answers = self._first.recover(raws)
-        others = self._second.recover(raws)
+        answers = self._first.recover_senders(raws)
+        others = self._second.recover_senders(raws)
         for raw, ours, theirs in zip(raws, answers, others, strict=True):
             if _without_message(ours) != _without_message(theirs):
-                self._disagree(f"the transaction 0x{raw.hex()}", ours, theirs)
+                self._raise_disagreement(f"the transaction 0x{raw.hex()}", ours, theirs)
         return answers
 
     def build(
@@ -79,21 +79,21 @@ class VerifyingExecutor:
         which case the caller should retry with fewer transactions.
         """
         built = self._first.build(parent, env, raws, limits)
-        time_ms = VERIFYING_FACTOR * limits.time_ms
-        theirs = _outcome(lambda: self._second.execute(built.block, time_ms))
+        time_ms = VERIFY_TIME_FACTOR * limits.time_ms
+        theirs = _result_or_error(lambda: self._second.execute(built.block, time_ms))
         self._compare(f"the block built at {env.number}", built.executed, theirs)
         return built
 
-    def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
+    def execute(self, block: bytes, time_ms: int | None = None) -> ExecutionResult:
         """Execute a block with both executors, allowing each `time_ms`. Raises
         ExecutorsDisagree if their results differ.
         """
-        number = _number_of(block)
+        number = _block_number(block)
         if number <= self._heights[0]:
             return self._second.execute(block, time_ms)
-        ours = _outcome(lambda: self._first.execute(block, time_ms))
+        ours = _result_or_error(lambda: self._first.execute(block, time_ms))
         if number > self._heights[1]:
-            theirs = _outcome(lambda: self._second.execute(block, time_ms))
+            theirs = _result_or_error(lambda: self._second.execute(block, time_ms))
             self._compare(f"block {number}", ours, theirs)
         if isinstance(ours, BlockInvalid):
             raise ours
@@ -119,31 +119,36 @@ class VerifyingExecutor:
         self._second.close()
 
     def _compare(
-        self, what: str, ours: Executed | BlockInvalid, theirs: Executed | BlockInvalid
+        self,
+        label: str,
+        ours: ExecutionResult | BlockInvalid,
+        theirs: ExecutionResult | BlockInvalid,
     ) -> None:
-        if isinstance(ours, Executed) and isinstance(theirs, Executed):
+        if isinstance(ours, ExecutionResult) and isinstance(theirs, ExecutionResult):
             if ours != theirs:
-                self._disagree(what, *_difference(ours, theirs))
-        elif isinstance(ours, Executed) or isinstance(theirs, Executed):
-            self._disagree(what, _verdict(ours), _verdict(theirs))
+                self._raise_disagreement(label, *_first_difference(ours, theirs))
+        elif isinstance(ours, ExecutionResult) or isinstance(theirs, ExecutionResult):
+            self._raise_disagreement(
+                label, _describe_result(ours), _describe_result(theirs)
+            )
 
-    def _disagree(self, what: str, ours: object, theirs: object) -> None:
+    def _raise_disagreement(self, label: str, ours: object, theirs: object) -> None:
         raise ExecutorsDisagree(
-            f"the executors disagree on {what}: {self._first.name} says {ours}; "
+            f"the executors disagree on {label}: {self._first.name} says {ours}; "
             f"{self._second.name} says {theirs}; the node has halted and kept its "
             "data: report this with the block"
         )
 
 
-def _outcome(run: Callable[[], T]) -> T | BlockInvalid:
+def _result_or_error(run: Callable[[], T]) -> T | BlockInvalid:
     try:
         return run()
     except BlockInvalid as error:
         return error
 
 
-def _verdict(result: Executed | BlockInvalid) -> str:
-    if isinstance(result, Executed):
+def _describe_result(result: ExecutionResult | BlockInvalid) -> str:
+    if isinstance(result, ExecutionResult):
         return f"valid, state root 0x{result.state_root.hex()}"
     return f"invalid: {result}"
 
@@ -152,31 +157,33 @@ def _without_message(answer: TxInfo | TxError) -> object:
     return (answer.hash, answer.kind) if isinstance(answer, TxError) else answer
 
 
-def _difference(ours: Executed, theirs: Executed) -> tuple[str, str]:
+def _first_difference(
+    ours: ExecutionResult, theirs: ExecutionResult
+) -> tuple[str, str]:
     """Find the first field in which two execution results differ. Return a description
     of its value in each result.
     """
-    for item in fields(Executed):
+    for item in fields(ExecutionResult):
         a, b = getattr(ours, item.name), getattr(theirs, item.name)
         if a == b:
             continue
         if isinstance(a, tuple) and isinstance(b, tuple) and len(a) == len(b):
-            at = next(
+            index = next(
                 i for i, pair in enumerate(zip(a, b, strict=True)) if pair[0] != pair[1]
             )
             return (
-                f"{item.name}[{at}] {_show(a[at])}",
-                f"{item.name}[{at}] {_show(b[at])}",
+                f"{item.name}[{index}] {_format_value(a[index])}",
+                f"{item.name}[{index}] {_format_value(b[index])}",
             )
-        return f"{item.name} {_show(a)}", f"{item.name} {_show(b)}"
+        return f"{item.name} {_format_value(a)}", f"{item.name} {_format_value(b)}"
     return "", ""
 
 
-def _show(value: object) -> str:
+def _format_value(value: object) -> str:
     return "0x" + value.hex() if isinstance(value, bytes) else str(value)
 
 
-def _number_of(block: bytes) -> int:
+def _block_number(block: bytes) -> int:
     try:
         return Block.decode(block).header.number
     except (RlpError, ValueError) as error:

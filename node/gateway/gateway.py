@@ -24,24 +24,24 @@ from typing import Any, TypeVar, cast
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Block, Header, HeaderRules
 from chandlery.node.chain.changes import (
-    NOTICE,
-    Change,
+    MIN_NOTICE_BLOCKS,
     ReleaseTooOld,
-    Schedule,
+    SettingsChange,
+    SettingsSchedule,
     read_changes,
 )
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis
-from chandlery.node.chain.hardforks import ForkAt, Hardfork
+from chandlery.node.chain.hardforks import ForkActivation, Hardfork
 from chandlery.node.chain.proofs import ProofInvalid
 from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.config import RpcConfig
 from chandlery.node.devchain.fork import FetchingExecutor
-from chandlery.node.devchain.fork_client import Failure, Question
+from chandlery.node.devchain.fork_client import RpcFailure, RpcRequest
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.execution.dev import (
+    FetchedRemoteState,
     ForkedExecutor,
-    Known,
-    Missing,
+    MissingRemoteState,
     RemoteAccount,
     RemoteFailed,
 )
@@ -55,15 +55,15 @@ from chandlery.node.execution.executor import (
     UnknownState,
 )
 from chandlery.node.execution.select import open_forked_executor
-from chandlery.node.gateway.chain import ProvenChain, bytes_of
-from chandlery.node.gateway.nodes import HistoryPruned, Nodes
+from chandlery.node.gateway.chain import VerifiedChain, parse_data
+from chandlery.node.gateway.nodes import HistoryPruned, UpstreamNodes
 from chandlery.node.primitives import trie
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 from chandlery.node.rpc.chain import (
     PRUNED_HISTORY,
     Chain,
-    Pending,
+    PendingBlock,
     PooledTransaction,
     sync_progress,
 )
@@ -71,17 +71,17 @@ from chandlery.node.rpc.dispatch import Handler
 from chandlery.node.rpc.errors import RpcError, server_error
 from chandlery.node.rpc.service import RpcService
 from chandlery.node.txpool.pool import TxPool
-from chandlery.node.txpool.queues import Dropped, DropReason, PoolLimits
+from chandlery.node.txpool.queues import DroppedTransaction, DropReason, PoolLimits
 
 T = TypeVar("T")
 
-PERIOD_S = 0.5
+POLL_INTERVAL_S = 0.5
 START_ATTEMPTS = 3
 """Number of attempts to verify a first block, because a busy node may time out."""
 THREADS = 16
-STATES = 8
+MAX_CACHED_STATES = 8
 """Maximum number of blocks whose state is cached. The oldest is evicted first."""
-KNOWN_ALREADY = "already known"
+ALREADY_KNOWN = "already known"
 READ_AHEAD_BLOCKS = 32
 """Number of blocks to prefetch for a client that reads blocks in sequence."""
 MAX_HEAD_BACKLOG = 64
@@ -89,7 +89,7 @@ MAX_HEAD_BACKLOG = 64
 If the gateway is further behind, it skips the older blocks.
 """
 EMPTY_CODE_HASH = keccak256(b"")
-READS = ("balance", "nonce", "code", "slot", "accounts")
+READ_METHODS = ("balance", "nonce", "code", "slot", "accounts")
 """The names of the StateView methods that only read accounts. They execute no code, so
 their results are the same under every hard fork.
 """
@@ -103,7 +103,7 @@ class Gateway:
     height of the latest verified block, and `syncing` if the nodes are ahead of it.
     """
 
-    def __init__(self, proven: ProvenChain, config: RpcConfig) -> None:
+    def __init__(self, proven: VerifiedChain, config: RpcConfig) -> None:
         self.chain = proven
         self._chain = GatewayChain(proven)
         self.rpc = RpcService(self._chain, config)
@@ -111,14 +111,16 @@ class Gateway:
         handlers = dispatcher.handlers(dispatcher.methods)
         dispatcher.extend(
             {
-                name: partial(self._answer, handler)
+                name: partial(self._call_handler, handler)
                 for name, handler in handlers.items()
                 # Do not wrap eth_sendRawTransaction. It returns only a transaction
                 # hash, which needs no verification.
                 if name != "eth_sendRawTransaction"
             }
         )
-        self._following = asyncio.create_task(self._chain.follow(PERIOD_S))
+        self._poll_task = asyncio.create_task(
+            self._chain.poll_new_blocks(POLL_INTERVAL_S)
+        )
 
     @classmethod
     async def open(
@@ -128,20 +130,22 @@ class Gateway:
 
         Raises RemoteFailed or RpcAddressTaken.
         """
-        chain = ProvenChain(genesis, Nodes(urls))
+        chain = VerifiedChain(genesis, UpstreamNodes(urls))
         try:
             for _ in range(START_ATTEMPTS):
-                if await asyncio.to_thread(chain.follow):
+                if await asyncio.to_thread(chain.update_head):
                     break
-            if chain.unaccepted:
-                raise RemoteFailed(chain.unaccepted)
-            if not chain.head.number and not await asyncio.to_thread(chain.is_shown):
+            if chain.continuation_error:
+                raise RemoteFailed(chain.continuation_error)
+            if not chain.head.number and not await asyncio.to_thread(
+                chain.has_matching_node
+            ):
                 raise RemoteFailed(
                     "no node serves a block that the validators of this genesis "
                     "signed: is it the right genesis file, and are the nodes running?"
                 )
-            if chain.why_behind and not chain.head.number:
-                raise RemoteFailed(chain.why_behind)
+            if chain.lag_reason and not chain.head.number:
+                raise RemoteFailed(chain.lag_reason)
             gateway = cls(chain, config)
             await gateway.rpc.start()
         except BaseException:
@@ -149,9 +153,9 @@ class Gateway:
             raise
         return gateway
 
-    async def _answer(self, handler: Handler, raw: Any) -> Any:
-        if self.chain.unaccepted:
-            raise server_error(self.chain.unaccepted)
+    async def _call_handler(self, handler: Handler, raw: Any) -> Any:
+        if self.chain.continuation_error:
+            raise server_error(self.chain.continuation_error)
         try:
             return await handler(raw)
         except HistoryPruned as error:
@@ -161,9 +165,9 @@ class Gateway:
 
     async def close(self) -> None:
         """Stop the server and close the connections to the nodes."""
-        self._following.cancel()
+        self._poll_task.cancel()
         with suppress(asyncio.CancelledError):
-            await self._following
+            await self._poll_task
         await self.rpc.stop()
         await asyncio.to_thread(self._chain.close)
         await asyncio.to_thread(self.chain.nodes.close)
@@ -175,14 +179,14 @@ class GatewayChain(Chain):
     Reads run on worker threads, because they wait for the upstream nodes.
     """
 
-    def __init__(self, proven: ProvenChain, executor: str = "auto") -> None:
+    def __init__(self, proven: VerifiedChain, executor: str = "auto") -> None:
         super().__init__()
-        self._proven = proven
-        self._kind = executor
+        self._verified_chain = proven
+        self._executor_kind = executor
         self.client_version = f"chandlery-gateway/v{version('chandlery')}"
         genesis = proven.genesis
         self._by_fork = {genesis.consensus.rules.fork: genesis}
-        self._decided: tuple[int, tuple[Change, ...]] = (0, ())
+        self._schedule_cache: tuple[int, tuple[SettingsChange, ...]] = (0, ())
         """A cache of the scheduled changes to the chain's settings, as (expiry height,
         changes). From the expiry height on, the changes are read again.
         """
@@ -190,7 +194,7 @@ class GatewayChain(Chain):
         self._pool = TxPool(PoolLimits(), zero_base_fee=genesis.consensus.zero_base_fee)
         """This pool stays empty, because pending transactions cannot be verified."""
         self._threads = ThreadPoolExecutor(THREADS, "gateway")
-        self._states: dict[Hash32, ProvenState] = {}
+        self._states: dict[Hash32, VerifiedState] = {}
 
     def open_executor(
         self, header: Header, consensus: ConsensusConfig
@@ -202,11 +206,11 @@ class GatewayChain(Chain):
         """
         genesis = self._by_fork.get(consensus.rules.fork)
         if genesis is None:
-            genesis = replace(self._proven.genesis, consensus=consensus)
+            genesis = replace(self._verified_chain.genesis, consensus=consensus)
             self._by_fork[consensus.rules.fork] = genesis
         first = replace(header, state_root=ZERO_HASH)
         object.__setattr__(first, "digest", header.digest)
-        return open_forked_executor(self._kind, genesis, first)
+        return open_forked_executor(self._executor_kind, genesis, first)
 
     def close(self) -> None:
         """Cancel queued reads, wait for running ones and close the executors."""
@@ -215,38 +219,41 @@ class GatewayChain(Chain):
             state.close()
         self._executor.close()
 
-    async def follow(self, period_s: float) -> None:
+    async def poll_new_blocks(self, period_s: float) -> None:
         """Poll for new blocks forever, and publish each one to the subscribers."""
-        told = self._proven.head.number
+        proven_height = self._verified_chain.head.number
         while True:
-            await self.blocking(self._proven.follow)
-            newest = self._proven.head.number
-            first = max(told + 1, newest - MAX_HEAD_BACKLOG)
+            await self.run_blocking(self._verified_chain.update_head)
+            newest = self._verified_chain.head.number
+            first = max(proven_height + 1, newest - MAX_HEAD_BACKLOG)
             # If no node responds, the remaining blocks are published after a later
             # poll.
             with suppress(RemoteFailed):
                 for number in range(first, newest + 1):
-                    whole = await self.blocking(partial(self._whole, number))
-                    self.heads.publish(whole)
-                    told = number
+                    full_block = await self.run_blocking(
+                        partial(self._load_with_receipts, number)
+                    )
+                    self.heads.publish(full_block)
+                    proven_height = number
             await asyncio.sleep(period_s)
 
-    def _whole(self, number: int) -> BlockAndReceipts:
+    def _load_with_receipts(self, number: int) -> BlockAndReceipts:
         return BlockAndReceipts(
-            self._proven.block(number), self._proven.receipts_of(number)
+            self._verified_chain.block(number),
+            self._verified_chain.verified_receipts(number),
         )
 
     async def read(self, work: Callable[[], T]) -> T:
-        return await self.blocking(work)
+        return await self.run_blocking(work)
 
-    async def blocking(self, work: Callable[[], T]) -> T:
+    async def run_blocking(self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._threads, work)
 
     # -- the chain
 
     @property
     def chain_id(self) -> int:
-        return self._proven.genesis.chain_id
+        return self._verified_chain.genesis.chain_id
 
     @property
     def executor(self) -> Executor:
@@ -261,14 +268,14 @@ class GatewayChain(Chain):
         """The rules for block headers. The gas limit is taken from the latest block,
         because the validators may have voted to change it.
         """
-        rules = self._proven.genesis.consensus.header_rules
+        rules = self._verified_chain.genesis.consensus.header_rules
         return replace(rules, gas_limit=self.head.gas_limit)
 
     @property
-    def forks(self) -> Sequence[ForkAt]:
+    def forks(self) -> Sequence[ForkActivation]:
         """The hard fork schedule, including upgrades that validators voted for."""
         changes = read_changes(self.state_after(self.head))
-        return Schedule(self._proven.genesis.consensus, changes).forks
+        return SettingsSchedule(self._verified_chain.genesis.consensus, changes).forks
 
     def settings_at(
         self, state: StateView, number: int, height: int
@@ -277,24 +284,26 @@ class GatewayChain(Chain):
 
         Validators can vote to schedule changes to the settings. The schedule is read
         from `state`, which is the state after block `number`. A change takes effect at
-        least NOTICE blocks after the vote. A schedule without pending changes can
-        therefore be cached for NOTICE blocks.
+        least MIN_NOTICE_BLOCKS blocks after the vote. A schedule without pending
+        changes can therefore be cached for MIN_NOTICE_BLOCKS blocks.
 
         Raises RemoteFailed if the settings need a later release of chandlery.
         """
-        until, changes = self._decided
+        until, changes = self._schedule_cache
         if number >= until:
             changes = read_changes(state)
             waits = any(change.height > number for change in changes)
-            self._decided = number + (0 if waits else NOTICE), changes
+            self._schedule_cache = number + (0 if waits else MIN_NOTICE_BLOCKS), changes
         try:
-            return Schedule(self._proven.genesis.consensus, changes).at(height)
+            return SettingsSchedule(
+                self._verified_chain.genesis.consensus, changes
+            ).settings_at(height)
         except ReleaseTooOld as error:
             raise RemoteFailed(str(error)) from None
 
     @property
     def head(self) -> Header:
-        return self._proven.head
+        return self._verified_chain.head
 
     def next_env(self) -> BlockEnv:
         head = self.head
@@ -304,54 +313,54 @@ class GatewayChain(Chain):
         )
 
     def block(self, number: int) -> Block | None:
-        head, blocks = self.head.number, self._proven.blocks
+        head, blocks = self.head.number, self._verified_chain.blocks
         if number > head:
             return None
         # The previous block is cached but this one is not. The client is probably
         # reading consecutive blocks, as in a log search, so prefetch the next ones.
         if number - 1 in blocks and number not in blocks:
-            self._proven.read_ahead(
+            self._verified_chain.prefetch(
                 range(number, min(number + READ_AHEAD_BLOCKS, head + 1))
             )
-        return self._proven.block(number)
+        return self._verified_chain.block(number)
 
-    def made(self, number: int) -> BlockAndReceipts | None:
-        return None if self.block(number) is None else self._whole(number)
+    def block_and_receipts(self, number: int) -> BlockAndReceipts | None:
+        return None if self.block(number) is None else self._load_with_receipts(number)
 
-    def number_of(self, digest: Hash32) -> int | None:
-        return self._proven.number_of(digest)
+    def block_number_by_hash(self, digest: Hash32) -> int | None:
+        return self._verified_chain.block_number_by_hash(digest)
 
-    def locate(self, transaction_hash: Hash32) -> tuple[int, int] | None:
-        return self._proven.place_of(transaction_hash)
+    def locate_transaction(self, transaction_hash: Hash32) -> tuple[int, int] | None:
+        return self._verified_chain.locate_transaction(transaction_hash)
 
     def certificate(self, number: int) -> bytes | None:
-        is_made = 0 < number <= self.head.number
-        return self._proven.certificate(number) if is_made else None
+        block_exists = 0 < number <= self.head.number
+        return self._verified_chain.certificate(number) if block_exists else None
 
     def preimage(self, digest: Hash32) -> bytes | None:
-        return self._proven.preimage(digest)
+        return self._verified_chain.preimage(digest)
 
     def view(self, digest: Hash32) -> StateView:
-        number = self._proven.number_of(digest)
+        number = self._verified_chain.block_number_by_hash(digest)
         if number is None:
             raise UnknownState(digest)
-        return self.state_after(self._proven.header(number))
+        return self.state_after(self._verified_chain.header(number))
 
     def state_after(self, header: Header) -> StateView:
         """Return a view of the state after `header`, which is fetched lazily."""
         state = self._states.get(header.digest)
         if state is None:
-            state = ProvenState(self, self._proven, header)
+            state = VerifiedState(self, self._verified_chain, header)
             self._states[header.digest] = state
-            if len(self._states) > STATES:
+            if len(self._states) > MAX_CACHED_STATES:
                 del self._states[next(iter(self._states))]
         return cast("StateView", state)
 
     def validators(self, number: int) -> tuple[Address, ...]:
-        return self._proven.signers(number + 1).addresses
+        return self._verified_chain.signers(number + 1).addresses
 
     def status(self) -> dict[str, Any]:
-        height, highest = self.head.number, self._proven.reported_height
+        height, highest = self.head.number, self._verified_chain.reported_height
         syncing = sync_progress(height, highest) if highest > height else None
         return {"syncing": syncing, "peers": [], "head": {"height": height}}
 
@@ -359,50 +368,59 @@ class GatewayChain(Chain):
 
     async def submit(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
         """Send transactions to every node, so that no single node can censor them."""
-        if self._proven.unaccepted:
-            return [TxError(keccak256(r), None, self._proven.unaccepted) for r in raws]
-        questions: list[Question] = [
+        if self._verified_chain.continuation_error:
+            return [
+                TxError(keccak256(r), None, self._verified_chain.continuation_error)
+                for r in raws
+            ]
+        requests: list[RpcRequest] = [
             ("eth_sendRawTransaction", ["0x" + raw.hex()]) for raw in raws
         ]
-        told = await self.blocking(lambda: list(self._proven.nodes.each(questions)))
+        responses = await self.run_blocking(
+            lambda: list(self._verified_chain.nodes.query_all(requests))
+        )
         return [
-            _fate(keccak256(raw), [found[at] for found in told])
+            _combine_submit_results(keccak256(raw), [found[at] for found in responses])
             for at, raw in enumerate(raws)
         ]
 
-    def pooled(self, transaction_hash: Hash32) -> PooledTransaction | None:
-        question: Question = (
+    def pooled_transaction(self, transaction_hash: Hash32) -> PooledTransaction | None:
+        request: RpcRequest = (
             "eth_getRawTransactionByHash",
             ["0x" + transaction_hash.hex()],
         )
-        for found in self._proven.nodes.each([question]):
+        for response in self._verified_chain.nodes.query_all([request]):
             raw = b""
-            if isinstance(found[0], str):
-                raw = bytes.fromhex(found[0].removeprefix("0x"))
+            if isinstance(response[0], str):
+                raw = bytes.fromhex(response[0].removeprefix("0x"))
             if raw and keccak256(raw) == transaction_hash:
-                [info] = self.executor.recover([raw])
+                [info] = self.executor.recover_senders([raw])
                 if isinstance(info, TxInfo):
                     return PooledTransaction(info, raw, executable=True)
         return None
 
-    def dropped(self, transaction_hash: Hash32) -> Dropped | None:
+    def drop_record(self, transaction_hash: Hash32) -> DroppedTransaction | None:
         """Return why a transaction was dropped, according to the first node that gives
         a reason. The reason cannot be verified.
         """
-        wanted = "0x" + transaction_hash.hex()
-        question: Question = ("chandlery_getTransactionStatus", [wanted])
-        for [found] in self._proven.nodes.each([question]):
-            code = str(found.get("reason")) if isinstance(found, dict) else ""
+        hash_hex = "0x" + transaction_hash.hex()
+        request: RpcRequest = ("chandlery_getTransactionStatus", [hash_hex])
+        for [response] in self._verified_chain.nodes.query_all([request]):
+            code = str(response.get("reason")) if isinstance(response, dict) else ""
             if reason := DropReason.__members__.get(code.upper()):
-                return Dropped(transaction_hash, reason, "according to one node")
+                return DroppedTransaction(
+                    transaction_hash, reason, "according to one node"
+                )
         return None
 
-    async def pending(self) -> Pending:
+    async def pending(self) -> PendingBlock:
         """Return the latest block in place of a pending block, because pending
         transactions cannot be verified.
         """
-        head = await self.blocking(lambda: self._whole(self.head.number))
-        return Pending(head, self.state_after(head.header))
+        head = await self.run_blocking(
+            lambda: self._load_with_receipts(self.head.number)
+        )
+        return PendingBlock(head, self.state_after(head.header))
 
     def next_nonce(self, sender: Address) -> int:
         """Return the sender's next nonce, including its pending transactions.
@@ -412,36 +430,38 @@ class GatewayChain(Chain):
         the next transaction stuck. The result is never below the verified account
         nonce.
         """
-        question: Question = (
+        request: RpcRequest = (
             "eth_getTransactionCount",
             ["0x" + sender.hex(), "pending"],
         )
-        told = [found[0] for found in self._proven.nodes.each([question])]
-        counts = [int(n, 16) for n in told if isinstance(n, str)] or [0]
-        known = self.state_after(self.head).nonce(sender)
-        return max(known, median_low(counts))
+        reported_nonces = [
+            found[0] for found in self._verified_chain.nodes.query_all([request])
+        ]
+        counts = [int(n, 16) for n in reported_nonces if isinstance(n, str)] or [0]
+        proven_nonce = self.state_after(self.head).nonce(sender)
+        return max(proven_nonce, median_low(counts))
 
 
-def _fate(digest: Hash32, answers: Sequence[Any]) -> Hash32 | TxError:
+def _combine_submit_results(digest: Hash32, answers: Sequence[Any]) -> Hash32 | TxError:
     """Return the hash if any node accepted or already had the transaction, and a
     TxError otherwise.
     """
-    refusals = [answer for answer in answers if isinstance(answer, Failure)]
+    refusals = [answer for answer in answers if isinstance(answer, RpcFailure)]
     if len(refusals) < len(answers) or not answers:
         return digest if answers else TxError(digest, None, "no node answers")
-    said = next((r for r in refusals if KNOWN_ALREADY in r.message), None)
-    return digest if said else TxError(digest, None, refusals[0].message)
+    already_known = next((r for r in refusals if ALREADY_KNOWN in r.message), None)
+    return digest if already_known else TxError(digest, None, refusals[0].message)
 
 
-class ProvenState:
+class VerifiedState:
     """The `StateView` after a verified block. Its methods block on network I/O."""
 
     def __init__(
-        self, chain: GatewayChain, proven: ProvenChain, header: Header
+        self, chain: GatewayChain, proven: VerifiedChain, header: Header
     ) -> None:
         self._chain, self._header = chain, header
-        self._first = proven.genesis.consensus
-        self._origin = ProvenOrigin(proven, header)
+        self._genesis_consensus = proven.genesis.consensus
+        self._origin = VerifyingOrigin(proven, header)
         self._executors: dict[Hardfork, FetchingExecutor] = {}
         """The EVM executors for this state, by hard fork. A second executor is needed
         if a new hard fork starts with the next block.
@@ -467,23 +487,25 @@ class ProvenState:
         selects the hard fork. If the method has no BlockEnv argument, the next block's
         hard fork is used.
         """
-        if name in READS:
-            found: Callable[..., Any] = getattr(self._view(self._first), name)
-            return found
+        if name in READ_METHODS:
+            method: Callable[..., Any] = getattr(
+                self._view(self._genesis_consensus), name
+            )
+            return method
 
-        def run(*given: Any) -> Any:
+        def run(*args: Any) -> Any:
             number = self._header.number
-            envs = (value for value in given if isinstance(value, BlockEnv))
+            envs = (value for value in args if isinstance(value, BlockEnv))
             height = next((env.number for env in envs), number + 1)
             state = cast("StateView", self)
             view = self._view(self._chain.settings_at(state, number, height))
-            return getattr(view, name)(*given)
+            return getattr(view, name)(*args)
 
         return run
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
         """Fetch, verify and return the Merkle proof of an account and its slots."""
-        return self._origin.prove({account: slots})[account][0]
+        return self._origin.fetch_verified({account: slots})[account][0]
 
     def root(self, overrides: Mapping[Address, AccountOverride]) -> Hash32:
         """Return the block's state root. With `overrides`, return the zero hash,
@@ -492,15 +514,15 @@ class ProvenState:
         return self._header.state_root if not overrides else ZERO_HASH
 
 
-def proven_account(
+def verify_account(
     header: Header, account: Address, answer: Mapping[str, Any], code: bytes
 ) -> AccountProof:
     """Verify an eth_getProof response and the account's code against the state root.
 
     Raises ProofInvalid, or a parsing error if the response is malformed.
     """
-    nodes = tuple(map(bytes_of, answer["accountProof"]))
-    raw = _proven(header.state_root, keccak256(account), nodes)
+    nodes = tuple(map(parse_data, answer["accountProof"]))
+    raw = _verify_proof(header.state_root, keccak256(account), nodes)
     nonce, balance, root, code_hash = 0, 0, trie.EMPTY_TRIE_ROOT, EMPTY_CODE_HASH
     if raw:
         fields = rlp.to_list(rlp.decode(raw), 4)
@@ -513,13 +535,13 @@ def proven_account(
         )
     slots = []
     for row in answer["storageProof"]:
-        slot, found = int(row["key"], 16), tuple(map(bytes_of, row["proof"]))
-        word = _proven(root, keccak256(slot.to_bytes(32, "big")), found)
-        slots.append((slot, rlp.to_int(rlp.decode(word)) if word else 0, found))
+        slot, proof_nodes = int(row["key"], 16), tuple(map(parse_data, row["proof"]))
+        word = _verify_proof(root, keccak256(slot.to_bytes(32, "big")), proof_nodes)
+        slots.append((slot, rlp.to_int(rlp.decode(word)) if word else 0, proof_nodes))
     return AccountProof(balance, nonce, code_hash, root, nodes, tuple(slots))
 
 
-def _proven(root: Hash32, key: Hash32, proof: Iterable[bytes]) -> bytes:
+def _verify_proof(root: Hash32, key: Hash32, proof: Iterable[bytes]) -> bytes:
     nodes = {bytes(keccak256(encoded)): encoded for encoded in proof}
     try:
         return trie.get(lambda digest: trie.split_node(nodes[digest]), root, key)
@@ -527,44 +549,44 @@ def _proven(root: Hash32, key: Hash32, proof: Iterable[bytes]) -> bytes:
         raise ProofInvalid("the proof does not lead to the state root") from None
 
 
-class ProvenOrigin:
+class VerifyingOrigin:
     """Fetches state from untrusted nodes for a `FetchingExecutor`, and verifies it with
     Merkle proofs. Its methods block on network I/O.
     """
 
-    def __init__(self, chain: ProvenChain, header: Header) -> None:
+    def __init__(self, chain: VerifiedChain, header: Header) -> None:
         self._chain = chain
         self.header = header
         self.number = header.number
 
-    def remembered(self) -> Known:
+    def cached_state(self) -> FetchedRemoteState:
         """Return no cached state, because the gateway has no disk cache."""
-        return Known()
+        return FetchedRemoteState()
 
     def close(self) -> None:
         """Do nothing; the gateway owns the connections to the nodes."""
 
-    def ask(self, questions: Sequence[Question]) -> list[Any]:
+    def request_cached(self, questions: Sequence[RpcRequest]) -> list[Any]:
         """Send requests to a node and return the results without verifying them.
 
         The results are used only to decide which state to prefetch.
         """
-        return self._chain.nodes.ask(questions, list)
+        return self._chain.nodes.query(questions, list)
 
-    def fetch(self, missing: Missing) -> Known:
+    def fetch(self, missing: MissingRemoteState) -> FetchedRemoteState:
         """Fetch and verify accounts, slots and block hashes. Raises RemoteFailed."""
-        wanted: dict[Address, list[int]] = {at: [] for at in missing.accounts}
-        for at, slot in missing.slots:
-            wanted.setdefault(at, []).append(slot)
+        slots_by_account: dict[Address, list[int]] = {at: [] for at in missing.accounts}
+        for address, slot in missing.slots:
+            slots_by_account.setdefault(address, []).append(slot)
         accounts: dict[Address, RemoteAccount] = {}
         slots: dict[tuple[Address, int], int] = {}
-        for at, (proof, code) in self.prove(wanted).items():
-            accounts[at] = RemoteAccount(proof.nonce, proof.balance, code)
-            slots |= {(at, slot): value for slot, value, _ in proof.storage_proofs}
+        for address, (proof, code) in self.fetch_verified(slots_by_account).items():
+            accounts[address] = RemoteAccount(proof.nonce, proof.balance, code)
+            slots |= {(address, slot): value for slot, value, _ in proof.storage_proofs}
         digests = {n: self._chain.header(n).digest for n in missing.digests}
-        return Known(accounts, slots, digests)
+        return FetchedRemoteState(accounts, slots, digests)
 
-    def prove(
+    def fetch_verified(
         self, wanted: Mapping[Address, Sequence[int]]
     ) -> dict[Address, tuple[AccountProof, bytes]]:
         """Fetch and verify the accounts and storage slots in `wanted`.
@@ -574,25 +596,25 @@ class ProvenOrigin:
         if not wanted:
             return {}
         block = hex(self.number)
-        questions: list[Question] = []
-        for at, slots in wanted.items():
-            address = "0x" + at.hex()
+        requests: list[RpcRequest] = []
+        for account_address, slots in wanted.items():
+            address = "0x" + account_address.hex()
             keys = [f"0x{slot:064x}" for slot in slots]
-            questions.append(("eth_getProof", [address, keys, block]))
-            questions.append(("eth_getCode", [address, block]))
+            requests.append(("eth_getProof", [address, keys, block]))
+            requests.append(("eth_getCode", [address, block]))
 
         def check(answers: list[Any]) -> dict[Address, tuple[AccountProof, bytes]]:
-            found = {}
+            proven_accounts = {}
             for at, proof, text in zip(
                 wanted, answers[::2], answers[1::2], strict=True
             ):
-                code = bytes_of(text)
-                proven = proven_account(self.header, at, proof, code)
+                code = parse_data(text)
+                proven = verify_account(self.header, at, proof, code)
                 if {slot for slot, _, _ in proven.storage_proofs} != set(wanted[at]):
                     raise ProofInvalid(
                         f"0x{at.hex()}: the proof does not cover the requested slots"
                     )
-                found[at] = proven, code
-            return found
+                proven_accounts[at] = proven, code
+            return proven_accounts
 
-        return self._chain.nodes.ask(questions, check)
+        return self._chain.nodes.query(requests, check)

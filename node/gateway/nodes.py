@@ -1,7 +1,7 @@
 """Queries several nodes, any of which may be offline, behind or dishonest.
 
     header = nodes.ask([("eth_getBlockByNumber", ["latest", False])], check)
-    block = nodes.first(lambda ask: proven_block(ask))    # for several requests
+    block = nodes.first_success(lambda ask: proven_block(ask))    # for several requests
 
 All data for one proof comes from a single node, and the callback raises if the proof
 fails. The next node is then asked, and the failing node moves to the end of the list. A
@@ -17,14 +17,14 @@ from functools import partial
 from typing import Any, TypeVar
 
 from chandlery.common.ethereum.rlp import RlpError
-from chandlery.node.chain.proofs import NotAccepted, ProofInvalid
-from chandlery.node.devchain.fork_client import Failure, OriginClient, Question
+from chandlery.node.chain.proofs import ProofInvalid, UntrustedContinuation
+from chandlery.node.devchain.fork_client import OriginClient, RpcFailure, RpcRequest
 from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.execution.dev import RemoteFailed
 from chandlery.node.rpc.chain import PRUNED_HISTORY
 
 T = TypeVar("T")
-Ask = Callable[[Sequence[Question]], list[Any]]
+BatchRequester = Callable[[Sequence[RpcRequest]], list[Any]]
 """A function that sends a batch of requests to one node and returns the results. It
 raises Absent or HistoryPruned if any result is null or an error.
 """
@@ -38,7 +38,7 @@ AttributeError is not listed, because it would indicate a bug in the gateway.
 log = logging.getLogger("chandlery.gateway")
 
 
-class Absent(Exception):
+class DataUnavailable(Exception):
     """The node returned null or an error instead of the requested data."""
 
 
@@ -46,101 +46,115 @@ class HistoryPruned(RemoteFailed):
     """A node has pruned the requested block, and no other node supplied it."""
 
 
-class Nodes:
+class UpstreamNodes:
     """The upstream nodes in order of preference. Methods block on network I/O."""
 
     def __init__(self, urls: Sequence[str]) -> None:
         settings = [ForkSettings(url, timeout_ms=TIMEOUT_MS, retries=0) for url in urls]
-        self._order = [OriginClient(one) for one in settings]
-        self._turn = threading.Lock()
-        self._silent: set[OriginClient] = set()
+        self._clients = [OriginClient(one) for one in settings]
+        self._lock = threading.Lock()
+        self._unresponsive: set[OriginClient] = set()
 
     def close(self) -> None:
         """Close all connections."""
-        for client in self._order:
+        for client in self._clients:
             client.close()
 
-    def first(self, prove: Callable[[Ask], T]) -> T:
+    def first_success(self, prove: Callable[[BatchRequester], T]) -> T:
         """Call `prove` for each node in turn, and return the first successful result.
 
         The callback `prove` fetches data from one node, and raises if the data is
         invalid. If no node succeeds, this method raises RemoteFailed.
 
         A node may follow a chain that was restarted without a quorum's signatures. In
-        that case the `__cause__` of RemoteFailed is a NotAccepted error.
+        that case the `__cause__` of RemoteFailed is a UntrustedContinuation error.
         """
         reason = "no node gives an answer that can be verified"
         unaccepted = pruned = None
         failures: list[str] = []
-        for client in tuple(self._order):
+        for client in tuple(self._clients):
             try:
-                return prove(partial(_told, client))
-            except Absent as absence:
-                reason = str(absence)
+                return prove(partial(_request_or_raise, client))
+            except DataUnavailable as absent_error:
+                reason = str(absent_error)
             except HistoryPruned as error:
                 pruned = error
             except RemoteFailed as error:
                 failures.append(str(error))
                 self._demote(client, str(error))
-            except NotAccepted as error:
+            except UntrustedContinuation as error:
                 unaccepted = error
                 self._demote(client, "")
             except BAD_RESPONSE_ERRORS as error:
-                log.error("%s sent a false response: %s", client.shown, error)
+                log.error("%s sent a false response: %s", client.masked_url, error)
                 self._demote(client, "")
-        if len(failures) == len(self._order):
+        if len(failures) == len(self._clients):
             reason = f"{reason}: {failures[0]}"
         if pruned and not unaccepted:
             raise pruned
         raise RemoteFailed(str(unaccepted or reason)) from unaccepted
 
-    def ask(self, questions: Sequence[Question], check: Callable[[list[Any]], T]) -> T:
+    def query(
+        self, questions: Sequence[RpcRequest], check: Callable[[list[Any]], T]
+    ) -> T:
         """Send `questions` to each node in turn, until `check` accepts a node's
         results.
 
         Return the value of `check`. Raises RemoteFailed if no node succeeds.
         """
-        return self.first(lambda ask: check(ask(questions)))
+        return self.first_success(lambda ask: check(ask(questions)))
 
-    def each(self, questions: Sequence[Question]) -> Iterator[list[Any]]:
+    def query_all(self, questions: Sequence[RpcRequest]) -> Iterator[list[Any]]:
         """Send requests to all nodes, and yield each node's results as they arrive.
 
         The results may include Failure objects. If a node did not respond last time,
         this method does not wait for that node. An unresponsive node therefore causes a
         delay only once.
         """
-        asked = {client.begin(questions): client for client in tuple(self._order)}
-        for future, client in asked.items():
-            future.add_done_callback(partial(self._heard, client))
-        awaited = {f for f, client in asked.items() if client not in self._silent}
-        awaited = awaited or set(asked)
-        for future in as_completed(asked):
+        clients_by_future = {
+            client.start_batch(questions): client for client in tuple(self._clients)
+        }
+        for future, client in clients_by_future.items():
+            future.add_done_callback(partial(self._track_response, client))
+        awaited = {
+            f
+            for f, client in clients_by_future.items()
+            if client not in self._unresponsive
+        }
+        awaited = awaited or set(clients_by_future)
+        for future in as_completed(clients_by_future):
             awaited.discard(future)
             with suppress(RemoteFailed, CancelledError):
                 yield future.result()
             if not awaited:
                 return
 
-    def _heard(self, client: OriginClient, answer: "Future[list[Any]]") -> None:
+    def _track_response(
+        self, client: OriginClient, answer: "Future[list[Any]]"
+    ) -> None:
         if answer.cancelled() or answer.exception() is not None:
-            self._silent.add(client)
+            self._unresponsive.add(client)
         else:
-            self._silent.discard(client)
+            self._unresponsive.discard(client)
 
-    def _demote(self, client: OriginClient, why: str) -> None:
-        with self._turn:
-            if len(self._order) > 1 and self._order[0] is client:
-                self._order = [*self._order[1:], client]
-                if why:
-                    log.warning("%s; switching to %s", why, self._order[0].shown)
+    def _demote(self, client: OriginClient, reason: str) -> None:
+        with self._lock:
+            if len(self._clients) > 1 and self._clients[0] is client:
+                self._clients = [*self._clients[1:], client]
+                if reason:
+                    log.warning(
+                        "%s; switching to %s", reason, self._clients[0].masked_url
+                    )
 
 
-def _told(client: OriginClient, questions: Sequence[Question]) -> list[Any]:
-    answers = client.ask(questions)
-    for (method, _), answer in zip(questions, answers, strict=True):
-        if isinstance(answer, Failure):
-            kind = HistoryPruned if answer.code == PRUNED_HISTORY else Absent
+def _request_or_raise(
+    client: OriginClient, requests: Sequence[RpcRequest]
+) -> list[Any]:
+    answers = client.request_batch(requests)
+    for (method, _), answer in zip(requests, answers, strict=True):
+        if isinstance(answer, RpcFailure):
+            kind = HistoryPruned if answer.code == PRUNED_HISTORY else DataUnavailable
             raise kind(answer.message)
         if answer is None:
-            raise Absent(f"no node has the data requested by {method}")
+            raise DataUnavailable(f"no node has the data requested by {method}")
     return answers

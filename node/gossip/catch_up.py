@@ -27,7 +27,7 @@ from chandlery.node.chain.validators import (
     Verifier,
     validate_certificate,
 )
-from chandlery.node.gossip.messages import MAX_BLOCKS_PER_ANSWER, Blocks, GetBlocks
+from chandlery.node.gossip.messages import MAX_BLOCKS_PER_RESPONSE, Blocks, GetBlocks
 from chandlery.node.primitives.types import Address
 
 
@@ -36,7 +36,7 @@ class BlockRefused(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Checks:
+class VerificationContext:
     """The chain parameters that are needed to verify a block, in addition to its
     parent.
     """
@@ -59,12 +59,12 @@ class CertifiedBlock:
     """
 
 
-def verify(
+def verify_certified_block(
     raw_block: bytes,
     raw_certificate: bytes,
     parent: Header,
     validators: ValidatorSet,
-    checks: Checks,
+    checks: VerificationContext,
 ) -> CertifiedBlock:
     """Verify the header and commit certificate of the block that follows `parent`.
     Raises BlockRefused.
@@ -123,7 +123,7 @@ class SyncLimits:
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
+class RequestBlocks:
     """An instruction to the caller: send a block request to a peer."""
 
     peer: Address
@@ -131,7 +131,7 @@ class Ask:
 
 
 @dataclass(frozen=True, slots=True)
-class Apply:
+class ApplyBlock:
     """An instruction to the caller: commit a block, and then call `on_head` on success
     or `on_apply_failed` on failure.
     """
@@ -140,31 +140,31 @@ class Apply:
 
 
 @dataclass(frozen=True, slots=True)
-class Blame:
+class PenalizePeer:
     """An instruction to the caller: penalize a peer that sent invalid data."""
 
     peer: Address
     reason: str
 
 
-SyncEffect: TypeAlias = Ask | Apply | Blame
+SyncEffect: TypeAlias = RequestBlocks | ApplyBlock | PenalizePeer
 
 
 @dataclass(slots=True)
-class _Peer:
+class _PeerSyncState:
     height: int = 0
     request: GetBlocks | None = None
     deadline_ms: int = 0
     failures: int = 0
-    rests_until_ms: int = 0
-    asked: int = 0
+    backoff_until_ms: int = 0
+    last_request_id: int = 0
     oldest: int = 1
-    lacked: int = 0
+    missing_height: int = 0
     """The first height of the latest request, if the response was empty."""
 
 
 @dataclass(slots=True)
-class _Buffered:
+class _BufferedBlock:
     peer: Address
     block: bytes
     certificate: bytes
@@ -175,18 +175,18 @@ class _Buffered:
 
 
 @dataclass(slots=True)
-class CatchUp:
+class BlockSync:
     """The block sync state machine. `head` is the header of this node's newest block,
     and `validators` is the set that must have signed the next block.
     """
 
     head: Header
     validators: ValidatorSet
-    checks: Checks
+    checks: VerificationContext
     limits: SyncLimits = field(default_factory=SyncLimits)
-    _peers: dict[Address, _Peer] = field(default_factory=dict)
-    _buffer: dict[int, _Buffered] = field(default_factory=dict)
-    _applying: _Buffered | None = None
+    _peers: dict[Address, _PeerSyncState] = field(default_factory=dict)
+    _buffer: dict[int, _BufferedBlock] = field(default_factory=dict)
+    _applying_block: _BufferedBlock | None = None
     _ahead_since_ms: int | None = None
     _next_id: int = 1
     _now_ms: int = 0
@@ -208,25 +208,27 @@ class CatchUp:
     @property
     def is_active(self) -> bool:
         """Return whether blocks are being requested or applied."""
-        if self._buffer or self._applying is not None:
+        if self._buffer or self._applying_block is not None:
             return True
         return any([peer.request for peer in self._peers.values()])
 
     @property
     def is_applying(self) -> bool:
         """Return whether a block with a verified certificate is being applied."""
-        return self._applying is not None
+        return self._applying_block is not None
 
-    def oldest_of(self, peer: Address) -> int:
+    def oldest_height(self, peer: Address) -> int:
         """Return the oldest block that the peer announced, or 1."""
         return self._peers[peer].oldest if peer in self._peers else 1
 
-    def lacks_next(self, peer: Address) -> bool:
+    def lacks_next_block(self, peer: Address) -> bool:
         """Return whether the peer says that it lacks the block after this node's head.
         Older releases announce no oldest block, and send an empty response instead.
         """
-        known, wanted = self._peers.get(peer), self.head.number + 1
-        return known is not None and (known.oldest > wanted or known.lacked == wanted)
+        peer_state, next_height = self._peers.get(peer), self.head.number + 1
+        return peer_state is not None and (
+            peer_state.oldest > next_height or peer_state.missing_height == next_height
+        )
 
     def deadline_ms(self) -> int | None:
         """Return the time at which `on_tick` must be called next, or None if no timeout
@@ -238,7 +240,9 @@ class CatchUp:
             if self._ahead_since_ms is not None:
                 waits.append(self._ahead_since_ms + self.limits.grace_ms)
             waits += [
-                peer.rests_until_ms for peer in self._peers.values() if not peer.request
+                peer.backoff_until_ms
+                for peer in self._peers.values()
+                if not peer.request
             ]
         # Ignore grace periods and backoffs that have already ended, because they need
         # no further action. Overdue requests still count, because `on_tick` must run to
@@ -246,35 +250,35 @@ class CatchUp:
         waits = [wait for wait in waits if wait > self._now_ms]
         return min([*requests, *waits], default=None)
 
-    def concerns(self, peer: Address, height: int) -> bool:
+    def is_status_relevant(self, peer: Address, height: int) -> bool:
         """Return whether a peer's reported `height` needs to be passed to `on_status`.
 
         Return True for an unknown peer. For a known peer, return True if the peer is
         ahead of this node now or was ahead in its previous report.
         """
-        known = self._peers.get(peer)
-        return known is None or max(height, known.height) > self.head.number
+        peer_state = self._peers.get(peer)
+        return peer_state is None or max(height, peer_state.height) > self.head.number
 
     def on_status(self, peer: Address, height: int, at_ms: int) -> list[SyncEffect]:
         """Record the height that a peer reports."""
-        known = self._tracked(peer)
-        if known is None:
+        peer_state = self._peer_state(peer)
+        if peer_state is None:
             return []
-        if at_ms >= known.rests_until_ms:
-            known.height = height
-        return self._continue(at_ms)
+        if at_ms >= peer_state.backoff_until_ms:
+            peer_state.height = height
+        return self._advance(at_ms)
 
     def on_oldest(self, peer: Address, height: int, at_ms: int) -> list[SyncEffect]:
         """Record the oldest block that a peer can serve."""
-        if known := self._tracked(peer):
-            known.oldest = height
-        return self._continue(at_ms)
+        if peer_state := self._peer_state(peer):
+            peer_state.oldest = height
+        return self._advance(at_ms)
 
-    def _tracked(self, peer: Address) -> _Peer | None:
+    def _peer_state(self, peer: Address) -> _PeerSyncState | None:
         """Return a peer's entry. Only a validator gets a new one beyond MAX_PEERS."""
-        has_room = len(self._peers) < MAX_PEERS or peer in self.validators
-        if peer not in self._peers and has_room:
-            self._peers[peer] = _Peer()
+        has_capacity = len(self._peers) < MAX_PEERS or peer in self.validators
+        if peer not in self._peers and has_capacity:
+            self._peers[peer] = _PeerSyncState()
         return self._peers.get(peer)
 
     def on_disconnected(self, peer: Address, at_ms: int) -> list[SyncEffect]:
@@ -282,41 +286,45 @@ class CatchUp:
         Blocks that the peer has already delivered are kept.
         """
         self._peers.pop(peer, None)
-        return self._continue(at_ms)
+        return self._advance(at_ms)
 
     def on_blocks(self, peer: Address, answer: Blocks, at_ms: int) -> list[SyncEffect]:
         """Buffer the blocks of a response. Unexpected responses are ignored."""
-        known = self._peers.get(peer)
-        request = known.request if known else None
-        if not known or not request or request.request_id != answer.request_id:
+        peer_state = self._peers.get(peer)
+        request = peer_state.request if peer_state else None
+        if not peer_state or not request or request.request_id != answer.request_id:
             return []
-        known.request = None
-        known.lacked = 0 if answer.blocks else request.first
+        peer_state.request = None
+        peer_state.missing_height = 0 if answer.blocks else request.first
         if not answer.blocks:
             self._back_off(peer, at_ms)
         for offset, (block, certificate) in enumerate(answer.blocks[: request.count]):
-            self._keep(request.first + offset, _Buffered(peer, block, certificate))
-        return self._continue(at_ms)
+            self._buffer_block(
+                request.first + offset, _BufferedBlock(peer, block, certificate)
+            )
+        return self._advance(at_ms)
 
     def on_head(
         self, head: Header, validators: ValidatorSet, at_ms: int
     ) -> list[SyncEffect]:
         """Continue from a new head, whether it came from consensus or from sync."""
         self.head, self.validators = head, validators
-        if self._applying and self._applying.peer in self._peers:
-            self._peers[self._applying.peer].failures = 0
-        self._applying = None
+        if self._applying_block and self._applying_block.peer in self._peers:
+            self._peers[self._applying_block.peer].failures = 0
+        self._applying_block = None
         self._ahead_since_ms = at_ms if self.is_behind else None
         self._buffer = {h: b for h, b in self._buffer.items() if h > head.number}
-        return self._continue(at_ms)
+        return self._advance(at_ms)
 
     def on_apply_failed(self, reason: str, at_ms: int) -> list[SyncEffect]:
         """Handle a downloaded block whose transactions do not match its header.
         Penalize the peer that sent the block, and request the block again.
         """
-        liar, self._applying = self._applying, None
-        effects = self._distrust(liar.peer, reason, at_ms) if liar else []
-        return [*effects, *self._continue(at_ms)]
+        faulty_peer, self._applying_block = self._applying_block, None
+        effects = (
+            self._penalize_peer(faulty_peer.peer, reason, at_ms) if faulty_peer else []
+        )
+        return [*effects, *self._advance(at_ms)]
 
     def on_tick(self, at_ms: int) -> list[SyncEffect]:
         """Move timed-out requests to other peers."""
@@ -324,9 +332,9 @@ class CatchUp:
             if peer.request and at_ms >= peer.deadline_ms:
                 peer.request = None
                 self._back_off(address, at_ms)
-        return self._continue(at_ms)
+        return self._advance(at_ms)
 
-    def _continue(self, at_ms: int) -> list[SyncEffect]:
+    def _advance(self, at_ms: int) -> list[SyncEffect]:
         self._now_ms = at_ms
         effects = self._apply_next(at_ms)
         is_behind = self.is_behind
@@ -336,57 +344,59 @@ class CatchUp:
             self._ahead_since_ms = at_ms
         waited = at_ms - (at_ms if (s := self._ahead_since_ms) is None else s)
         if self.is_active or (is_behind and waited >= self.limits.grace_ms):
-            effects += self._ask(at_ms)
+            effects += self._request_missing(at_ms)
         return effects
 
     def _apply_next(self, at_ms: int) -> list[SyncEffect]:
         """Verify and apply the block after the head, if it is available."""
         effects: list[SyncEffect] = []
-        while self._applying is None:
-            found = self._buffer.pop(self.head.number + 1, None)
-            if found is None:
+        while self._applying_block is None:
+            buffered = self._buffer.pop(self.head.number + 1, None)
+            if buffered is None:
                 break
             try:
-                raws = found.block, found.certificate
-                certified = verify(*raws, self.head, self.validators, self.checks)
+                encoded_pair = buffered.block, buffered.certificate
+                certified = verify_certified_block(
+                    *encoded_pair, self.head, self.validators, self.checks
+                )
             except BlockRefused as error:
-                effects += self._distrust(found.peer, str(error), at_ms)
+                effects += self._penalize_peer(buffered.peer, str(error), at_ms)
                 continue
-            self._applying = found
-            effects.append(Apply(certified))
+            self._applying_block = buffered
+            effects.append(ApplyBlock(certified))
         return effects
 
-    def _ask(self, at_ms: int) -> list[SyncEffect]:
+    def _request_missing(self, at_ms: int) -> list[SyncEffect]:
         """Request missing blocks from idle peers, up to the limits."""
         effects: list[SyncEffect] = []
         while True:
-            flying = [p.request for p in self._peers.values() if p.request]
-            first, count = self._missing(flying)
-            found = self._idle_peer(first, at_ms) if count else None
-            if found is None or len(flying) >= MAX_IN_FLIGHT:
+            in_flight = [p.request for p in self._peers.values() if p.request]
+            first, count = self._next_missing_range(in_flight)
+            idle_peer = self._idle_peer(first, at_ms) if count else None
+            if idle_peer is None or len(in_flight) >= MAX_IN_FLIGHT:
                 return effects
-            address, peer = found
-            count = min(count, peer.height - first + 1, MAX_BLOCKS_PER_ANSWER)
+            address, peer = idle_peer
+            count = min(count, peer.height - first + 1, MAX_BLOCKS_PER_RESPONSE)
             peer.request = GetBlocks(self._next_id, first, count)
             peer.deadline_ms = at_ms + self.limits.timeout_ms
-            peer.asked = self._next_id
+            peer.last_request_id = self._next_id
             self._next_id += 1
-            effects.append(Ask(address, peer.request))
+            effects.append(RequestBlocks(address, peer.request))
 
-    def _missing(self, flying: list[GetBlocks]) -> tuple[int, int]:
+    def _next_missing_range(self, in_flight: list[GetBlocks]) -> tuple[int, int]:
         """Return (first height, count) of the lowest range that is neither buffered nor
         requested.
         """
-        first = self.head.number + (2 if self._applying else 1)
+        first = self.head.number + (2 if self._applying_block else 1)
         last = min(self.target, self.head.number + MAX_BUFFERED_BLOCKS)
         if sum(b.size for b in self._buffer.values()) > MAX_BUFFERED_BYTES:
             # The buffer is full, so only the first missing block is requested.
             last = min(last, first)
-        taken = [range(r.first, r.first + r.count) for r in flying]
+        requested_ranges = [range(r.first, r.first + r.count) for r in in_flight]
 
         def is_missing(height: int) -> bool:
-            asked = any(height in heights for heights in taken)
-            return height not in self._buffer and not asked
+            is_requested = any(height in heights for heights in requested_ranges)
+            return height not in self._buffer and not is_requested
 
         while first <= last and not is_missing(first):
             first += 1
@@ -395,39 +405,48 @@ class CatchUp:
             end += 1
         return first, end - first
 
-    def _idle_peer(self, height: int, at_ms: int) -> tuple[Address, _Peer] | None:
+    def _idle_peer(
+        self, height: int, at_ms: int
+    ) -> tuple[Address, _PeerSyncState] | None:
         """Choose an idle peer that has the block, preferring validators, then the
         fewest failures, then the least recently asked. Validators come first because
         followers can shed their failures by connecting with new keys.
         """
-        able = [
-            (address not in self.validators, peer.failures, peer.asked, address)
+        candidates = [
+            (
+                address not in self.validators,
+                peer.failures,
+                peer.last_request_id,
+                address,
+            )
             for address, peer in self._peers.items()
             if peer.oldest <= height <= peer.height
             and not peer.request
-            and at_ms >= peer.rests_until_ms
+            and at_ms >= peer.backoff_until_ms
         ]
-        if not able:
+        if not candidates:
             return None
-        address = min(able)[-1]
+        address = min(candidates)[-1]
         return address, self._peers[address]
 
-    def _keep(self, height: int, buffered: _Buffered) -> None:
+    def _buffer_block(self, height: int, buffered: _BufferedBlock) -> None:
         if height > self.head.number and height not in self._buffer:
             self._buffer[height] = buffered
 
-    def _distrust(self, peer: Address, reason: str, at_ms: int) -> list[SyncEffect]:
+    def _penalize_peer(
+        self, peer: Address, reason: str, at_ms: int
+    ) -> list[SyncEffect]:
         """Penalize a peer that sent invalid data, and discard the buffered blocks that
         came from that peer.
         """
         self._buffer = {h: b for h, b in self._buffer.items() if b.peer != peer}
         self._back_off(peer, at_ms)
-        return [Blame(peer, reason)]
+        return [PenalizePeer(peer, reason)]
 
     def _back_off(self, peer: Address, at_ms: int) -> None:
-        known = self._peers.get(peer)
-        if known:
-            wait = self.limits.backoff_ms << min(known.failures, 16)
-            known.failures += 1
-            known.rests_until_ms = at_ms + min(wait, MAX_BACKOFF_MS)
-            known.height = 0
+        peer_state = self._peers.get(peer)
+        if peer_state:
+            wait = self.limits.backoff_ms << min(peer_state.failures, 16)
+            peer_state.failures += 1
+            peer_state.backoff_until_ms = at_ms + min(wait, MAX_BACKOFF_MS)
+            peer_state.height = 0

@@ -16,11 +16,12 @@ The protocol is designed for a full mesh of validators:
    - A peer is at the same height, but its pool stays much smaller. It gets the recent
      transactions again, because it may have refused them while it was behind.
 4. Request. A proposal lists transactions by hash. Missing ones are requested from the
-   proposer, then from other peers (`Fetcher`).
+   proposer, then from other peers (`TransactionFetcher`).
 
 A node does not request a transaction that its pool refused or dropped. Instead, the
-node that accepted the transaction from a client resends it periodically (`send_again`).
-That node may be a non-validator, which cannot put the transaction into a block itself.
+node that accepted the transaction from a client resends it periodically
+(`rebroadcast`). That node may be a non-validator, which cannot put the transaction into
+a block itself.
 
 This module does no I/O. The driver passes in events and the time, and sends the
 returned messages.
@@ -45,7 +46,7 @@ from chandlery.node.primitives.types import Address, Hash32
 MAX_REQUEST_HASHES = MAX_BATCH_TRANSACTIONS
 """Maximum number of hashes in one GetTransactions request."""
 
-MAX_WANTS = 16
+MAX_CONCURRENT_FETCHES = 16
 """Maximum number of blocks whose missing transactions are requested concurrently."""
 
 MAX_RELAY_PENDING = 32_768
@@ -56,12 +57,12 @@ When the queue is full, the oldest entries are dropped.
 MAX_BACKLOG = 4_096
 """Maximum number of transactions queued for one peer that may have missed them."""
 
-MAX_LATE = 8
+MAX_UNANSWERED_REQUESTS = 8
 """Maximum number of unanswered transaction requests that are remembered per block. A
 late response to a remembered request is still accepted.
 """
 
-REPAIR_STEP = 16
+REPAIR_CHUNK_SIZE = 16
 """Number of transactions between two checks of the byte limit (`repair_bytes`) while
 missed transactions are resent to a peer.
 """
@@ -96,7 +97,8 @@ class GossipLimits:
     """
     repair_bytes: int = 1_000_000
     """Maximum total size of the missed transactions that are sent to one peer per
-    `repair_interval_ms`. The limit may be exceeded by up to REPAIR_STEP transactions.
+    `repair_interval_ms`. The limit may be exceeded by up to REPAIR_CHUNK_SIZE
+    transactions.
     """
     refill_after_ms: int = 5_000
     """Delay before recent transactions are resent to a peer that seems to have lost
@@ -106,14 +108,14 @@ class GossipLimits:
     seen_count: int = 32_768
     seen_bytes: int = 16_000_000
     """`seen_count` and `seen_bytes` limit the cache of recently seen transactions
-    (`Seen`), by count and by total size. The cache has two generations, and the limits
-    apply to each.
+    (`SeenCache`), by count and by total size. The cache has two generations, and the
+    limits apply to each.
     """
     request_timeout_ms: int = 300
     """Timeout of a transaction request, after which another peer is asked."""
 
 
-class Seen:
+class SeenCache:
     """A cache of recent transactions that records which peers have each of them, as a
     bit mask with one bit per peer.
 
@@ -124,7 +126,7 @@ class Seen:
     """
 
     def __init__(self, count: int, max_bytes: int) -> None:
-        self._count = count
+        self._max_count = count
         self._max_bytes = max_bytes
         self._young: dict[bytes, int] = {}
         self._old: dict[bytes, int] = {}
@@ -133,13 +135,13 @@ class Seen:
     def __len__(self) -> int:
         return len(self._young) + len(self._old)
 
-    def mask(self, raw: bytes) -> int:
+    def peer_mask(self, raw: bytes) -> int:
         """Return the bit mask of the peers that are known to have this transaction, or
         0 if there are none.
         """
         return self._young.get(raw) or self._old.get(raw, 0)
 
-    def mark(self, raws: Iterable[bytes], bits: int) -> None:
+    def mark_seen(self, raws: Iterable[bytes], bits: int) -> None:
         """Record that the peers in the bit mask `bits` have these transactions."""
         for raw in raws:
             if raw in self._young:
@@ -149,7 +151,7 @@ class Seen:
             else:
                 self._insert(raw, bits)
 
-    def screen(self, raws: Iterable[bytes], bits: int) -> list[bytes]:
+    def filter_unseen(self, raws: Iterable[bytes], bits: int) -> list[bytes]:
         """Return the transactions that are not in the cache. For those that are, record
         that the peers in the bit mask `bits` have them.
         """
@@ -169,7 +171,7 @@ class Seen:
         if self._young.pop(raw, None) is not None:
             self._young_bytes -= len(raw)
 
-    def clear(self, raws: Iterable[bytes], bits: int) -> None:
+    def clear_peers(self, raws: Iterable[bytes], bits: int) -> None:
         """Record that the peers in the bit mask `bits` lack these transactions."""
         for raw in raws:
             generation = self._young if raw in self._young else self._old
@@ -177,7 +179,7 @@ class Seen:
                 generation[raw] &= ~bits
 
     def _insert(self, raw: bytes, bits: int) -> None:
-        full = len(self._young) >= self._count
+        full = len(self._young) >= self._max_count
         if full or self._young_bytes + len(raw) > self._max_bytes:
             self._old = self._young
             self._young = {}
@@ -210,7 +212,7 @@ class PoolView(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Outgoing:
+class OutgoingMessage:
     """A message to send to `peer`, or to all connected peers if `peer` is None."""
 
     peer: Address | None
@@ -218,7 +220,7 @@ class Outgoing:
 
 
 @dataclass(slots=True)
-class _Peer:
+class _PeerGossipState:
     bit: int
     backlog: deque[Hash32] = field(default_factory=lambda: deque(maxlen=MAX_BACKLOG))
     resend: bool = False
@@ -236,13 +238,13 @@ class Gossip:
     def __init__(self, pool: PoolView, limits: GossipLimits | None = None) -> None:
         self._pool = pool
         self._limits = limits or GossipLimits()
-        self._seen = Seen(self._limits.seen_count, self._limits.seen_bytes)
-        self._peers: dict[Address, _Peer] = {}
+        self._seen = SeenCache(self._limits.seen_count, self._limits.seen_bytes)
+        self._peers: dict[Address, _PeerGossipState] = {}
         # Transactions from this node's own clients that have not been sent to peers
         # yet. They are all in the pool, so the pool's limits also bound this list.
-        self._fresh: list[bytes] = []
-        self._fresh_since_ms = 0
-        self._relay: deque[tuple[int, list[Hash32]]] = deque()
+        self._local_batch: list[bytes] = []
+        self._local_batch_since_ms = 0
+        self._relay_queue: deque[tuple[int, list[Hash32]]] = deque()
         self.relay_count = 0
         """The number of transactions received from peers that are queued to be relayed
         to other peers.
@@ -257,16 +259,16 @@ class Gossip:
         """Register a new peer and queue the oldest pending transactions for it."""
         self.on_disconnected(peer)
         bit = 1
-        used = self._all_bits()
+        used = self._all_peers_mask()
         while used & bit:
             bit <<= 1
-        entry = _Peer(bit)
-        # The `Seen` cache has one bit per peer to record who has each transaction. The
-        # new peer may inherit its bit from a disconnected peer, so clear that bit.
+        entry = _PeerGossipState(bit)
+        # The `SeenCache` cache has one bit per peer to record who has each transaction.
+        # The new peer may inherit its bit from a disconnected peer, so clear that bit.
         # Clear it only for pending transactions, because scanning the whole cache would
         # delay block production.
         waiting = self._pool.oldest(len(self._pool))
-        self._seen.clear([raw for _, raw in waiting], bit)
+        self._seen.clear_peers([raw for _, raw in waiting], bit)
         entry.backlog.extend(h for h, _ in waiting[:MAX_BACKLOG])
         self._peers[peer] = entry
         self._repair_at_ms = min(self._repair_at_ms, at_ms)
@@ -277,9 +279,11 @@ class Gossip:
         """
         self._peers.pop(peer, None)
 
-    def screen(self, peer: Address, transactions: Sequence[bytes]) -> list[bytes]:
+    def filter_unseen(
+        self, peer: Address, transactions: Sequence[bytes]
+    ) -> list[bytes]:
         """Return those of a peer's transactions that this node has not seen."""
-        return self._seen.screen(transactions, self._bit_of(peer))
+        return self._seen.filter_unseen(transactions, self._peer_bit(peer))
 
     def on_admitted(
         self,
@@ -293,21 +297,21 @@ class Gossip:
         admitted = list(transactions)
         if not admitted:
             return
-        raws = [raw for _, raw in admitted]
+        raw_txs = [raw for _, raw in admitted]
         if origin is None:
-            if not self._fresh:
-                self._fresh_since_ms = at_ms
-            self._fresh += raws
+            if not self._local_batch:
+                self._local_batch_since_ms = at_ms
+            self._local_batch += raw_txs
             return
-        self._seen.mark(raws, self._bit_of(origin))
+        self._seen.mark_seen(raw_txs, self._peer_bit(origin))
         for peer in self.routes.get(origin, ()):
             if peer in self._peers:
                 self._peers[peer].backlog.extend(tx_hash for tx_hash, _ in admitted)
         due_ms = at_ms + self._limits.relay_after_ms
-        self._relay.append((due_ms, [tx_hash for tx_hash, _ in admitted]))
+        self._relay_queue.append((due_ms, [tx_hash for tx_hash, _ in admitted]))
         self.relay_count += len(admitted)
         while self.relay_count > MAX_RELAY_PENDING:
-            self.relay_count -= len(self._relay.popleft()[1])
+            self.relay_count -= len(self._relay_queue.popleft()[1])
 
     def on_status(self, peer: Address, theirs: Status, height: int, at_ms: int) -> bool:
         """Handle a peer's status message. Return whether transactions were queued for
@@ -321,8 +325,8 @@ class Gossip:
         entry = self._peers.get(peer)
         if entry is None:
             return False
-        near = abs(theirs.height - height) <= 1
-        if not near or theirs.pool_size * 2 >= len(self._pool):
+        is_near_head = abs(theirs.height - height) <= 1
+        if not is_near_head or theirs.pool_size * 2 >= len(self._pool):
             entry.lacking_since_ms = None
         elif entry.lacking_since_ms is None:
             entry.lacking_since_ms = at_ms
@@ -339,10 +343,10 @@ class Gossip:
         a duplicate if a peer sends it again.
         """
         self._seen.forget(raw)
-        if raw in self._fresh:
-            self._fresh.remove(raw)
+        if raw in self._local_batch:
+            self._local_batch.remove(raw)
 
-    def send_again(self, hashes: Iterable[Hash32]) -> None:
+    def rebroadcast(self, hashes: Iterable[Hash32]) -> None:
         """Queue transactions for all peers, including those that received them before.
         Do nothing while the pool exceeds `busy_count`.
         """
@@ -352,36 +356,36 @@ class Gossip:
             entry.resend = True
             entry.backlog.extend(overdue)
 
-    def hurry(self) -> None:
+    def flush_now(self) -> None:
         """Make the next `tick` send the current batch of local clients' transactions,
         even if the batch is not full.
 
         The node calls this method just before a block is proposed.
         """
-        self._fresh_since_ms = -self._limits.flush_ms
+        self._local_batch_since_ms = -self._limits.flush_ms
 
     def deadline_ms(self) -> int | None:
         """Return when `tick` must be called next, or None if nothing is scheduled."""
         deadlines = []
-        if self._fresh:
-            full = len(self._fresh) >= self._limits.flush_count
+        if self._local_batch:
+            full = len(self._local_batch) >= self._limits.flush_count
             wait_ms = 0 if full else self._limits.flush_ms
-            deadlines.append(self._fresh_since_ms + wait_ms)
-        if self._relay and self._peers:
-            deadlines.append(max(self._relay[0][0], self._repair_at_ms))
+            deadlines.append(self._local_batch_since_ms + wait_ms)
+        if self._relay_queue and self._peers:
+            deadlines.append(max(self._relay_queue[0][0], self._repair_at_ms))
         if any([entry.backlog for entry in self._peers.values()]):
             deadlines.append(self._repair_at_ms)
         return min(deadlines, default=None)
 
-    def tick(self, at_ms: int) -> list[Outgoing]:
+    def tick(self, at_ms: int) -> list[OutgoingMessage]:
         """Return the messages that are due."""
         outgoing = self._flush(at_ms)
         if at_ms >= self._repair_at_ms and self._peers:
-            self._relay_due(at_ms)
-            outgoing += self._repair(at_ms)
+            self._queue_due_relays(at_ms)
+            outgoing += self._send_backlogs(at_ms)
         return outgoing
 
-    def answer(
+    def response_for(
         self, request: GetTransactions, others: Mapping[Hash32, bytes]
     ) -> Transactions:
         """Answer a peer's request for transactions by hash.
@@ -390,7 +394,7 @@ class Gossip:
         transactions of proposed blocks.
         """
         hashes = request.hashes[:MAX_BATCH_TRANSACTIONS]
-        found: list[bytes] = []
+        raw_txs: list[bytes] = []
         size = 0
         for tx_hash, raw in zip(hashes, self._pool.get_many(hashes), strict=True):
             raw = raw if raw is not None else others.get(tx_hash)
@@ -399,105 +403,114 @@ class Gossip:
             if raw is None or len(raw) > MAX_TRANSACTION_BYTES:
                 continue
             size += len(raw)
-            if size > MAX_BATCH_BYTES and found:
+            if size > MAX_BATCH_BYTES and raw_txs:
                 break
-            found.append(raw)
-        return Transactions(request.request_id, tuple(found))
+            raw_txs.append(raw)
+        return Transactions(request.request_id, tuple(raw_txs))
 
-    def _flush(self, at_ms: int) -> list[Outgoing]:
-        fresh = self._fresh
+    def _flush(self, at_ms: int) -> list[OutgoingMessage]:
+        fresh = self._local_batch
         if not fresh:
             return []
-        ripe = at_ms - self._fresh_since_ms >= self._limits.flush_ms
-        if not ripe and len(fresh) < self._limits.flush_count:
+        is_flush_due = at_ms - self._local_batch_since_ms >= self._limits.flush_ms
+        if not is_flush_due and len(fresh) < self._limits.flush_count:
             return []
-        self._fresh = []
-        self._seen.mark(fresh, self._all_bits())
+        self._local_batch = []
+        self._seen.mark_seen(fresh, self._all_peers_mask())
         if not self._peers:
             return []
-        return [Outgoing(None, TransactionBatch(part)) for part in _batches(fresh)]
+        return [
+            OutgoingMessage(None, TransactionBatch(part))
+            for part in _split_into_batches(fresh)
+        ]
 
-    def _relay_due(self, at_ms: int) -> None:
+    def _queue_due_relays(self, at_ms: int) -> None:
         """Take the transactions whose relay delay has expired, and queue each one for
         the peers that are not known to have it.
         """
         if len(self._pool) > self._limits.busy_count:
             self._repair_at_ms = at_ms + self._limits.repair_interval_ms
             return
-        everyone = self._all_bits()
-        while self._relay:
-            due_ms, hashes = self._relay[0]
-            raws = self._pool.get_many(hashes)
+        all_peer_bits = self._all_peers_mask()
+        while self._relay_queue:
+            due_ms, hashes = self._relay_queue[0]
+            raw_txs = self._pool.get_many(hashes)
             # Stop at the first batch that is not due yet. As an exception, discard a
             # batch early if all its transactions have left the pool. That saves a timer
             # wakeup later.
-            if due_ms > at_ms and any(raws):
+            if due_ms > at_ms and any(raw_txs):
                 return
-            self._relay.popleft()
+            self._relay_queue.popleft()
             self.relay_count -= len(hashes)
-            for tx_hash, raw in zip(hashes, raws, strict=True):
-                mask = everyone if raw is None else self._seen.mask(raw)
-                if mask & everyone == everyone:
+            for tx_hash, raw in zip(hashes, raw_txs, strict=True):
+                mask = all_peer_bits if raw is None else self._seen.peer_mask(raw)
+                if mask & all_peer_bits == all_peer_bits:
                     continue
                 for entry in self._peers.values():
                     if not mask & entry.bit:
                         entry.backlog.append(tx_hash)
 
-    def _repair(self, at_ms: int) -> list[Outgoing]:
+    def _send_backlogs(self, at_ms: int) -> list[OutgoingMessage]:
         outgoing = []
         for peer, entry in self._peers.items():
-            raws = self._next_repairs(entry)
-            self._seen.mark(raws, entry.bit)
+            raw_txs = self._next_backlog_batch(entry)
+            self._seen.mark_seen(raw_txs, entry.bit)
             outgoing += [
-                Outgoing(peer, TransactionBatch(part)) for part in _batches(raws)
+                OutgoingMessage(peer, TransactionBatch(part))
+                for part in _split_into_batches(raw_txs)
             ]
         if outgoing:
             self._repair_at_ms = at_ms + self._limits.repair_interval_ms
         return outgoing
 
-    def _next_repairs(self, entry: _Peer) -> list[bytes]:
+    def _next_backlog_batch(self, entry: _PeerGossipState) -> list[bytes]:
         """Take the next transactions to send from a peer's queue, oldest first.
 
         Transactions that have left the pool are skipped. So are those that the peer
         already has, unless `entry.resend` is set.
         """
-        chosen: list[bytes] = []
+        repairs: list[bytes] = []
         size = 0
         backlog = entry.backlog
         while backlog and size < self._limits.repair_bytes:
-            room = min(len(backlog), self._limits.repair_count - len(chosen))
-            if not room:
+            capacity_left = min(len(backlog), self._limits.repair_count - len(repairs))
+            if not capacity_left:
                 break
-            hashes = [backlog.popleft() for _ in range(min(room, REPAIR_STEP))]
+            hashes = [
+                backlog.popleft() for _ in range(min(capacity_left, REPAIR_CHUNK_SIZE))
+            ]
             for raw in self._pool.get_many(hashes):
                 if raw is None:
                     continue
-                if entry.resend or not self._seen.mask(raw) & entry.bit:
-                    chosen.append(raw)
+                if entry.resend or not self._seen.peer_mask(raw) & entry.bit:
+                    repairs.append(raw)
                     size += len(raw)
         if not backlog:
             entry.resend = False
-        return chosen
+        return repairs
 
-    def _bit_of(self, peer: Address) -> int:
+    def _peer_bit(self, peer: Address) -> int:
         entry = self._peers.get(peer)
         return entry.bit if entry is not None else 0
 
-    def _all_bits(self) -> int:
+    def _all_peers_mask(self) -> int:
         return sum(entry.bit for entry in self._peers.values())
 
 
-def _batches(raws: Sequence[bytes]) -> list[tuple[bytes, ...]]:
+def _split_into_batches(raw_txs: Sequence[bytes]) -> list[tuple[bytes, ...]]:
     """Split transactions into messages within MAX_BATCH_TRANSACTIONS and
     MAX_BATCH_BYTES.
     """
-    if not raws:
+    if not raw_txs:
         return []
-    if len(raws) <= MAX_BATCH_TRANSACTIONS and sum(map(len, raws)) <= MAX_BATCH_BYTES:
-        return [tuple(raws)]
+    if (
+        len(raw_txs) <= MAX_BATCH_TRANSACTIONS
+        and sum(map(len, raw_txs)) <= MAX_BATCH_BYTES
+    ):
+        return [tuple(raw_txs)]
     parts: list[list[bytes]] = [[]]
     size = 0
-    for raw in raws:
+    for raw in raw_txs:
         size += len(raw)
         if parts[-1] and (
             len(parts[-1]) >= MAX_BATCH_TRANSACTIONS or size > MAX_BATCH_BYTES
@@ -509,18 +522,18 @@ def _batches(raws: Sequence[bytes]) -> list[tuple[bytes, ...]]:
 
 
 @dataclass(slots=True)
-class _Want:
+class _PendingFetch:
     missing: dict[Hash32, None]
-    asked: Address
+    asked_peer: Address
     requests: dict[int, Address] = field(default_factory=dict)
     """Maps the id of each unanswered request to the peer that was asked. Timed-out
     requests are kept too, because a distant peer may still answer.
     """
     deadline_ms: int = 0
-    tried: list[Address] = field(default_factory=list)
+    tried_peers: list[Address] = field(default_factory=list)
 
 
-class Fetcher:
+class TransactionFetcher:
     """A state machine that fetches the missing transactions of proposed blocks.
 
     The proposer is asked first, then the other peers in turn, with one request at a
@@ -528,129 +541,135 @@ class Fetcher:
     is asked for the rest. Each peer that does not answer delays the fetch by one
     timeout. Unexpected responses are ignored.
 
-    The caller computes the hashes of received transactions. It also calls `on_held`
-    when transactions arrive in any other way.
+    The caller computes the hashes of received transactions. It also calls
+    `on_available` when transactions arrive in any other way.
     """
 
     def __init__(self, limits: GossipLimits | None = None) -> None:
         self._limits = limits or GossipLimits()
-        self._wants: dict[Hash32, _Want] = {}
+        self._fetches: dict[Hash32, _PendingFetch] = {}
         self._request_id = 0
 
     def __len__(self) -> int:
-        return len(self._wants)
+        return len(self._fetches)
 
-    def want(
+    def start_fetch(
         self, block: Hash32, missing: Iterable[Hash32], proposer: Address, at_ms: int
-    ) -> list[Outgoing]:
-        """Request a block's missing transactions. If MAX_WANTS blocks are being fetched
-        already, the oldest is abandoned.
+    ) -> list[OutgoingMessage]:
+        """Request a block's missing transactions. If MAX_CONCURRENT_FETCHES blocks are
+        being fetched already, the oldest is abandoned.
         """
-        if block in self._wants:
+        if block in self._fetches:
             return []
-        if len(self._wants) >= MAX_WANTS:
-            del self._wants[next(iter(self._wants))]
-        want = _Want(dict.fromkeys(missing), proposer)
-        if not want.missing:
+        if len(self._fetches) >= MAX_CONCURRENT_FETCHES:
+            del self._fetches[next(iter(self._fetches))]
+        fetch = _PendingFetch(dict.fromkeys(missing), proposer)
+        if not fetch.missing:
             return []
-        self._wants[block] = want
-        return [self._ask(want, proposer, at_ms)]
+        self._fetches[block] = fetch
+        return [self._send_request(fetch, proposer, at_ms)]
 
     def is_expected(self, peer: Address, request_id: int) -> bool:
         """Return whether a request with this id to this peer is unanswered."""
-        return self._find(peer, request_id) is not None
+        return self._find_fetch(peer, request_id) is not None
 
-    def on_answer(
+    def on_response(
         self,
         peer: Address,
         request_id: int,
         held: Sequence[Hash32],
         at_ms: int,
         peers: Sequence[Address],
-    ) -> tuple[list[Hash32], list[Outgoing]]:
+    ) -> tuple[list[Hash32], list[OutgoingMessage]]:
         """Handle a peer's response; `held` lists the hashes of the transactions in it.
 
         Return the hashes of the blocks that now have all their transactions, and any
         further requests to send.
         """
-        want = self._find(peer, request_id)
-        if want is None:
+        fetch = self._find_fetch(peer, request_id)
+        if fetch is None:
             return [], []
         # A response that was cut at its size limit holds the first missing transaction.
         # Without this condition, a Byzantine proposer could list hashes so that this
         # node repeats a large request until it exceeds an honest peer's rate limit.
-        progress = next(iter(want.missing), None) in held
-        del want.requests[request_id]
-        complete = self.on_held(held)
-        if not want.missing:
+        progress = next(iter(fetch.missing), None) in held
+        del fetch.requests[request_id]
+        complete = self.on_available(held)
+        if not fetch.missing:
             return complete, []
         if progress:
-            return complete, [self._ask(want, peer, at_ms)]
-        if all(other in want.tried for other in peers):
+            return complete, [self._send_request(fetch, peer, at_ms)]
+        if all(other in fetch.tried_peers for other in peers):
             # Every peer has been asked, and none has the transactions. Retry only after
             # the timeout, so that empty responses cannot cause a busy loop.
-            want.deadline_ms = at_ms + self._limits.request_timeout_ms
+            fetch.deadline_ms = at_ms + self._limits.request_timeout_ms
             return complete, []
-        return complete, [self._ask(want, self._next_peer(want, peers), at_ms)]
+        return complete, [
+            self._send_request(fetch, self._next_peer(fetch, peers), at_ms)
+        ]
 
-    def on_held(self, hashes: Iterable[Hash32]) -> list[Hash32]:
+    def on_available(self, hashes: Iterable[Hash32]) -> list[Hash32]:
         """Record that the transactions with these hashes are now available locally.
         Return the hashes of the blocks that no longer miss any transaction.
         """
         for tx_hash in hashes:
-            for want in self._wants.values():
-                want.missing.pop(tx_hash, None)
-        complete = [block for block, want in self._wants.items() if not want.missing]
+            for fetch in self._fetches.values():
+                fetch.missing.pop(tx_hash, None)
+        complete = [block for block, want in self._fetches.items() if not want.missing]
         for block in complete:
-            del self._wants[block]
+            del self._fetches[block]
         return complete
 
-    def forget(self, block: Hash32) -> None:
+    def cancel_fetch(self, block: Hash32) -> None:
         """Stop fetching a block's transactions."""
-        self._wants.pop(block, None)
+        self._fetches.pop(block, None)
 
     def clear(self) -> None:
         """Stop fetching transactions for all blocks, because consensus has moved to a
         new height.
         """
-        self._wants.clear()
+        self._fetches.clear()
 
     def deadline_ms(self) -> int | None:
         """Return when the earliest request times out, or None."""
-        return min((want.deadline_ms for want in self._wants.values()), default=None)
+        return min((want.deadline_ms for want in self._fetches.values()), default=None)
 
-    def tick(self, at_ms: int, peers: Sequence[Address]) -> list[Outgoing]:
+    def tick(self, at_ms: int, peers: Sequence[Address]) -> list[OutgoingMessage]:
         """Ask the next peer for each request that has timed out."""
         outgoing = []
-        for want in self._wants.values():
-            if at_ms >= want.deadline_ms:
-                outgoing.append(self._ask(want, self._next_peer(want, peers), at_ms))
+        for fetch in self._fetches.values():
+            if at_ms >= fetch.deadline_ms:
+                outgoing.append(
+                    self._send_request(fetch, self._next_peer(fetch, peers), at_ms)
+                )
         return outgoing
 
-    def _ask(self, want: _Want, peer: Address, at_ms: int) -> Outgoing:
+    def _send_request(
+        self, fetch: _PendingFetch, peer: Address, at_ms: int
+    ) -> OutgoingMessage:
         self._request_id += 1
-        want.requests[self._request_id] = want.asked = peer
-        if len(want.requests) > MAX_LATE:
-            del want.requests[next(iter(want.requests))]
-        want.deadline_ms = at_ms + self._limits.request_timeout_ms
-        if peer not in want.tried:
-            want.tried.append(peer)
-        hashes = tuple(want.missing)[:MAX_REQUEST_HASHES]
-        return Outgoing(peer, GetTransactions(self._request_id, hashes))
+        fetch.requests[self._request_id] = fetch.asked_peer = peer
+        if len(fetch.requests) > MAX_UNANSWERED_REQUESTS:
+            del fetch.requests[next(iter(fetch.requests))]
+        fetch.deadline_ms = at_ms + self._limits.request_timeout_ms
+        if peer not in fetch.tried_peers:
+            fetch.tried_peers.append(peer)
+        hashes = tuple(fetch.missing)[:MAX_REQUEST_HASHES]
+        return OutgoingMessage(peer, GetTransactions(self._request_id, hashes))
 
-    def _next_peer(self, want: _Want, peers: Sequence[Address]) -> Address:
+    def _next_peer(self, fetch: _PendingFetch, peers: Sequence[Address]) -> Address:
         """Return the first connected peer that has not been asked for this block's
         transactions yet. If all have been asked, start again from the beginning.
         """
-        fresh = [peer for peer in peers if peer not in want.tried]
+        fresh = [peer for peer in peers if peer not in fetch.tried_peers]
         if fresh:
             return fresh[0]
-        want.tried.clear()
-        others = [peer for peer in peers if peer != want.asked]
-        return others[0] if others else want.asked
+        fetch.tried_peers.clear()
+        others = [peer for peer in peers if peer != fetch.asked_peer]
+        return others[0] if others else fetch.asked_peer
 
-    def _find(self, peer: Address, request_id: int) -> _Want | None:
-        for want in self._wants.values():
-            if want.requests.get(request_id) == peer:
-                return want
+    def _find_fetch(self, peer: Address, request_id: int) -> _PendingFetch | None:
+        for fetch in self._fetches.values():
+            if fetch.requests.get(request_id) == peer:
+                return fetch
         return None

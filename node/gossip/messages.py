@@ -8,11 +8,11 @@ from chandlery.node.primitives.types import Address, Hash32
 MAX_BATCH_TRANSACTIONS = 4_096
 MAX_BATCH_BYTES = 1_000_000
 MAX_RECORDS = 1_024
-RECORDS_SINCE = 4
+RECORDS_WIRE_VERSION = 4
 """The first version of the peer protocol that supports the NodeRecords message."""
-OLDEST_BLOCK_SINCE = 6
+OLDEST_BLOCK_WIRE_VERSION = 6
 """The first version of the peer protocol that supports the OldestBlock message."""
-BOUND_RELAY_SINCE = 6
+VERIFIED_RELAY_WIRE_VERSION = 6
 """The first version of the peer protocol in which a node checks a PROPOSAL's
 transaction hashes before it passes them on.
 """
@@ -89,10 +89,10 @@ class NodeRecords:
     records: tuple[NodeRecord, ...]
 
 
-MAX_BLOCKS_PER_ANSWER = 128
-MAX_ANSWER_BYTES = 4_000_000
+MAX_BLOCKS_PER_RESPONSE = 128
+MAX_RESPONSE_BYTES = 4_000_000
 MAX_OBSERVED_SIGNATURES = 16
-MAX_BARE_BYTES = 2_000
+MAX_STRIPPED_MESSAGE_BYTES = 2_000
 """Maximum size of a stripped consensus message. A stripped message keeps its signature,
 but has no transaction hashes and no embedded ROUND_CHANGEs or PREPAREs.
 """

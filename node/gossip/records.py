@@ -1,13 +1,14 @@
 """Signed, timestamped records in which a node announces its addresses.
 
     record = sign_record(signer, domain, RecordKind.PUBLIC, at_ms, "https://a.example")
-    record.is_signed(domain, verifier)
+    record.has_valid_signature(domain, verifier)
 
 A node announces its peer endpoints (`PEERS`) and its public JSON-RPC URL (`PUBLIC`) in
 separate records, so that clients of the public port learn nothing about the peer
 network. The newest record of each kind is valid. An empty location withdraws it.
 
-The node key signs keccak(rlp([DOMAIN, chain id, genesis hash, kind, [at, location]])).
+The node key signs keccak(rlp([SIGNING_DOMAIN, chain id, genesis hash, kind, [at,
+location]])).
 """
 
 import re
@@ -24,18 +25,20 @@ from chandlery.node.primitives.secp256k1 import SignatureError
 from chandlery.node.primitives.types import Address, Hash32, Signature
 from chandlery.node.primitives.types import address as to_address
 
-DOMAIN = b"chandlery/node/1"
+SIGNING_DOMAIN = b"chandlery/node/1"
 MAX_LOCATION_BYTES = 256
-MAX_MS = 2**53
+MAX_TIMESTAMP_MS = 2**53
 """Upper bound of a record's timestamp. JavaScript clients cannot represent larger
 integers exactly.
 """
 MAX_ENDPOINTS = 3
 MAX_RECORD_BYTES = 400
 MAX_IP_BYTES = 45
-_HOST = r"(\[[0-9a-fA-F:.]{2,45}\]|[\w-]{1,63}(?:\.[\w-]{1,63})*)"
-_ENDPOINT = re.compile(rf"{_HOST}:([0-9]{{1,5}})", re.ASCII)
-_URL = re.compile(rf"https?://{_HOST}(?::([0-9]{{1,5}}))?(?:/[\w.~/-]*)?", re.ASCII)
+_HOST_PATTERN = r"(\[[0-9a-fA-F:.]{2,45}\]|[\w-]{1,63}(?:\.[\w-]{1,63})*)"
+_ENDPOINT_PATTERN = re.compile(rf"{_HOST_PATTERN}:([0-9]{{1,5}})", re.ASCII)
+_URL_PATTERN = re.compile(
+    rf"https?://{_HOST_PATTERN}(?::([0-9]{{1,5}}))?(?:/[\w.~/-]*)?", re.ASCII
+)
 
 
 class RecordKind(IntEnum):
@@ -65,13 +68,13 @@ class NodeRecord:
         return tuple(self.location.split()) if self.kind is RecordKind.PEERS else ()
 
     @property
-    def is_near(self) -> bool:
+    def is_local_only(self) -> bool:
         """Return whether the record contains an address, such as localhost, that is
         reachable only from the announcing node's own machine.
         """
-        form = _ENDPOINT if self.kind is RecordKind.PEERS else _URL
-        found = map(form.fullmatch, self.location.split())
-        return any(match is not None and is_near(match[1]) for match in found)
+        form = _ENDPOINT_PATTERN if self.kind is RecordKind.PEERS else _URL_PATTERN
+        matches = map(form.fullmatch, self.location.split())
+        return any(match is not None and is_local_host(match[1]) for match in matches)
 
     def encode(self) -> bytes:
         """Return the RLP encoding, which `decode_record` reads."""
@@ -79,11 +82,11 @@ class NodeRecord:
         fields = [self.address, *numbers, self.location.encode(), self.signature]
         return rlp.encode(fields)
 
-    def is_signed(self, domain: SigningDomain, verifier: Verifier) -> bool:
+    def has_valid_signature(self, domain: SigningDomain, verifier: Verifier) -> bool:
         """Return whether the record is signed by the node that it describes."""
-        digest = _digest(domain, self.kind, self.at_ms, self.location)
+        digest = _record_digest(domain, self.kind, self.at_ms, self.location)
         try:
-            return verifier.recover(digest, self.signature) == self.address
+            return verifier.recover_senders(digest, self.signature) == self.address
         except SignatureError:
             return False
 
@@ -95,13 +98,13 @@ def decode_record(raw: bytes) -> NodeRecord:
         raise ValueError("expected five fields, the last one a signature")
     kind, at_ms = RecordKind(rlp.to_int(fields[1])), rlp.to_int(fields[2])
     location = fields[3].decode("ascii")
-    if not is_location(kind, location) or at_ms >= MAX_MS:
+    if not is_valid_location(kind, location) or at_ms >= MAX_TIMESTAMP_MS:
         raise ValueError("the record has an invalid location or time")
     signature = Signature(fields[4])
     return NodeRecord(to_address(fields[0]), kind, at_ms, location, signature)
 
 
-def ip_of(text: str) -> str:
+def canonical_ip(text: str) -> str:
     """Return an IP address in canonical form, or "" for any other text."""
     try:
         address = ip_address(text.partition("%")[0])
@@ -110,10 +113,12 @@ def ip_of(text: str) -> str:
     return str(getattr(address, "ipv4_mapped", None) or address)
 
 
-def read_ip(raw: bytes) -> str:
-    """Decode an IP address in the canonical form of `ip_of`. Raises ValueError."""
+def decode_ip(raw: bytes) -> str:
+    """Decode an IP address in the canonical form of `canonical_ip`. Raises
+    ValueError.
+    """
     text = raw.decode("ascii")
-    if ip_of(text) != text:
+    if canonical_ip(text) != text:
         raise ValueError("expected an IP address")
     return text
 
@@ -124,11 +129,11 @@ def sign_record(
     """Create and sign a record that announces `location` as the signer's network
     address.
     """
-    signature = signer.sign(_digest(domain, kind, at_ms, location))
+    signature = signer.sign(_record_digest(domain, kind, at_ms, location))
     return NodeRecord(signer.address, kind, at_ms, location, signature)
 
 
-def is_location(kind: RecordKind, text: str) -> bool:
+def is_valid_location(kind: RecordKind, text: str) -> bool:
     """Return whether `text` is valid as the address field of a record of this kind:
     HOST:PORT endpoints for PEERS, a URL for PUBLIC, or empty.
     """
@@ -137,13 +142,13 @@ def is_location(kind: RecordKind, text: str) -> bool:
     if not text:
         return True
     if kind is RecordKind.PUBLIC:
-        return _is_reachable(_URL.fullmatch(text))
+        return _is_valid_host_port(_URL_PATTERN.fullmatch(text))
     parts = text.split(" ")
-    found = map(_ENDPOINT.fullmatch, parts)
-    return len(parts) <= MAX_ENDPOINTS and all(map(_is_reachable, found))
+    matches = map(_ENDPOINT_PATTERN.fullmatch, parts)
+    return len(parts) <= MAX_ENDPOINTS and all(map(_is_valid_host_port, matches))
 
 
-def is_near(host: str) -> bool:
+def is_local_host(host: str) -> bool:
     """Return whether a host is localhost, or a loopback or unspecified address."""
     try:
         address = ip_address(host.strip("[]"))
@@ -152,15 +157,15 @@ def is_near(host: str) -> bool:
     return address.is_loopback or address.is_unspecified
 
 
-def _is_reachable(found: re.Match[str] | None) -> bool:
-    """Return whether the host and port in the regex match `found` are valid.
+def _is_valid_host_port(match: re.Match[str] | None) -> bool:
+    """Return whether the host and port in the regex match `match` are valid.
 
     A host whose last label starts with a digit must be a complete IP address. This
     rejects short forms such as 127.1, which resolvers would expand to 127.0.0.1.
     """
-    if found is None or not 0 < int(found[2] or 80) <= 65_535:
+    if match is None or not 0 < int(match[2] or 80) <= 65_535:
         return False
-    host = found[1]
+    host = match[1]
     if not (host.startswith("[") or host.rpartition(".")[2][:1].isdigit()):
         return True
     try:
@@ -170,30 +175,32 @@ def _is_reachable(found: re.Match[str] | None) -> bool:
     return True
 
 
-def _digest(
+def _record_digest(
     domain: SigningDomain, kind: RecordKind, at_ms: int, location: str
 ) -> Hash32:
     chain = [rlp.from_int(domain.chain_id), domain.genesis_hash]
-    says = [rlp.from_int(at_ms), location.encode()]
-    return keccak256(rlp.encode([DOMAIN, *chain, rlp.from_int(kind), says]))
+    record_fields = [rlp.from_int(at_ms), location.encode()]
+    return keccak256(
+        rlp.encode([SIGNING_DOMAIN, *chain, rlp.from_int(kind), record_fields])
+    )
 
 
-MAX_OTHERS = 512
-MAX_AHEAD_MS = 24 * 3_600_000
+MAX_NON_MEMBER_RECORDS = 512
+MAX_FUTURE_SKEW_MS = 24 * 3_600_000
 """Maximum time by which an address record may be dated in the future. The newest record
 wins, so without this limit a record signed with a wrong clock could never be replaced.
 """
-KEPT_MS = 24 * 3_600_000
-RENEW_MS = 3_600_000
+RECORD_TTL_MS = 24 * 3_600_000
+RENEW_INTERVAL_MS = 3_600_000
 """Interval at which a node signs and announces fresh records of its network addresses.
 """
 FORWARD_DELAY_MS = 200
 """Time for which newly received address records are collected before they are forwarded
 to peers in one batch.
 """
-AGAIN_MS = 10_000
+REFORWARD_INTERVAL_MS = 10_000
 
-Key = tuple[Address, RecordKind]
+RecordKey = tuple[Address, RecordKind]
 
 
 class AddressBook:
@@ -201,27 +208,28 @@ class AddressBook:
     new records for forwarding to peers.
 
     At startup, `restore` loads the saved records. When a record arrives, call
-    `is_news` first, then verify the signature, and then store the record with `note`.
-    `due` returns the records that should be forwarded now. Arguments named `wall_ms`
-    are Unix times, and those named `now_ms` are monotonic times.
+    `should_store` first, then verify the signature, and then store the record with
+    `add_record`. `pop_due_records` returns the records that should be forwarded now.
+    Arguments named `wall_ms` are Unix times, and those named `now_ms` are monotonic
+    times.
 
     Records of validators and validator candidates are kept indefinitely, because such
     nodes may return after months. Records of other nodes are kept for a day. At most
-    MAX_OTHERS of those are stored, and further ones are refused.
+    MAX_NON_MEMBER_RECORDS of those are stored, and further ones are refused.
 
     Each record is forwarded once. Updates from the same node are forwarded at most
-    once per AGAIN_MS.
+    once per REFORWARD_INTERVAL_MS.
     """
 
     def __init__(self) -> None:
-        self._records: dict[Key, NodeRecord] = {}
+        self._records: dict[RecordKey, NodeRecord] = {}
         self._members: Mapping[Address, None] = MappingProxyType({})
-        self._pending: dict[Key, tuple[int, Address | None]] = {}
+        self._pending: dict[RecordKey, tuple[int, Address | None]] = {}
         """For each address record that is waiting to be forwarded: the time at which it
         is due, and the peer that it came from.
         """
-        self._told_ms: dict[Key, int] = {}
-        self.on_change: Callable[[], None] = _nothing
+        self._forwarded_at_ms: dict[RecordKey, int] = {}
+        self.on_change: Callable[[], None] = _noop
         """Called after the set of validators and candidates has changed, or after new
         address records have arrived.
         """
@@ -249,42 +257,49 @@ class AddressBook:
         Records of validators and candidates come first. Other nodes' records follow, if
         they are at most a day old. Each group is sorted newest first.
         """
-        fresh = [r for r in self._records.values() if not self._is_old(r, wall_ms)]
+        fresh = [r for r in self._records.values() if not self._is_expired(r, wall_ms)]
         return sorted(fresh, key=lambda r: (not self.is_member(r.address), -r.at_ms))
 
-    def is_news(self, record: NodeRecord, wall_ms: int) -> bool:
+    def should_store(self, record: NodeRecord, wall_ms: int) -> bool:
         """Return whether an address record should be stored.
 
         A record that is expired or dated too far in the future is refused. An update
         must be newer than the record that it replaces. A node's first record needs room
         in the table, unless the node is a validator or candidate.
         """
-        key, latest_ms = (record.address, record.kind), wall_ms + MAX_AHEAD_MS
-        known = self._records.get(key)
-        if record.at_ms > latest_ms or self._is_old(record, wall_ms):
+        key, latest_ms = (record.address, record.kind), wall_ms + MAX_FUTURE_SKEW_MS
+        existing = self._records.get(key)
+        if record.at_ms > latest_ms or self._is_expired(record, wall_ms):
             return False
-        if known is not None:
-            return record.at_ms > known.at_ms or known.at_ms > latest_ms
+        if existing is not None:
+            return record.at_ms > existing.at_ms or existing.at_ms > latest_ms
         return self.is_member(record.address) or self._has_room(wall_ms)
 
-    def next_ms(self, address: Address, kind: RecordKind, wall_ms: int) -> int:
+    def next_timestamp_ms(
+        self, address: Address, kind: RecordKind, wall_ms: int
+    ) -> int:
         """Return the timestamp to use for a node's next address record. It is later
         than that of the node's previous record, even if the clock has been set back.
         """
-        known = self._records.get((address, kind))
-        if known is None or known.at_ms > wall_ms + MAX_AHEAD_MS:
+        existing = self._records.get((address, kind))
+        if existing is None or existing.at_ms > wall_ms + MAX_FUTURE_SKEW_MS:
             return wall_ms
-        return max(wall_ms, known.at_ms + 1)
+        return max(wall_ms, existing.at_ms + 1)
 
-    def note(self, record: NodeRecord, source: Address | None, now_ms: int) -> None:
+    def add_record(
+        self, record: NodeRecord, source: Address | None, now_ms: int
+    ) -> None:
         """Store an address record whose signature has been verified. Schedule it to be
         forwarded to all peers except `source`.
         """
         key = record.address, record.kind
         self._records[key] = record
-        again_ms = self._told_ms.get(key, now_ms - AGAIN_MS) + AGAIN_MS
+        resend_at_ms = (
+            self._forwarded_at_ms.get(key, now_ms - REFORWARD_INTERVAL_MS)
+            + REFORWARD_INTERVAL_MS
+        )
         due_ms, _ = self._pending.get(
-            key, (max(now_ms + FORWARD_DELAY_MS, again_ms), None)
+            key, (max(now_ms + FORWARD_DELAY_MS, resend_at_ms), None)
         )
         self._pending[key] = due_ms, source
 
@@ -292,19 +307,19 @@ class AddressBook:
         """Return when the next record is due to be forwarded, or None."""
         return min((due_ms for due_ms, _ in self._pending.values()), default=None)
 
-    def due(self, now_ms: int) -> list[tuple[NodeRecord, Address | None]]:
+    def pop_due_records(self, now_ms: int) -> list[tuple[NodeRecord, Address | None]]:
         """Return the records to forward now, each with the peer that it came from."""
-        found = []
+        due_records = []
         for key, (due_ms, source) in list(self._pending.items()):
             if due_ms <= now_ms:
                 del self._pending[key]
                 if key in self._records:
-                    self._told_ms[key] = now_ms
-                    found.append((self._records[key], source))
-        return found
+                    self._forwarded_at_ms[key] = now_ms
+                    due_records.append((self._records[key], source))
+        return due_records
 
-    def _is_old(self, record: NodeRecord, wall_ms: int) -> bool:
-        is_old = record.at_ms < wall_ms - KEPT_MS
+    def _is_expired(self, record: NodeRecord, wall_ms: int) -> bool:
+        is_old = record.at_ms < wall_ms - RECORD_TTL_MS
         return is_old and not self.is_member(record.address)
 
     def _has_room(self, wall_ms: int) -> bool:
@@ -314,14 +329,17 @@ class AddressBook:
         If the table is full, expired records are deleted first.
         """
         others = [key for key in self._records if not self.is_member(key[0])]
-        if len(others) < MAX_OTHERS:
+        if len(others) < MAX_NON_MEMBER_RECORDS:
             return True
         for key in others:
-            if self._is_old(self._records[key], wall_ms):
+            if self._is_expired(self._records[key], wall_ms):
                 del self._records[key]
-                self._told_ms.pop(key, None)
-        return sum(not self.is_member(key[0]) for key in self._records) < MAX_OTHERS
+                self._forwarded_at_ms.pop(key, None)
+        return (
+            sum(not self.is_member(key[0]) for key in self._records)
+            < MAX_NON_MEMBER_RECORDS
+        )
 
 
-def _nothing() -> None:
+def _noop() -> None:
     return None

@@ -12,7 +12,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from chandlery.common.documents import Unreadable, decode_text, parse_json, read_bytes
+from chandlery.common.documents import (
+    UnreadableInputError,
+    decode_text,
+    parse_json,
+    read_bytes,
+)
 from chandlery.node.chain.changes import CHANGES_CONTRACT
 from chandlery.node.chain.contracts import (
     VALIDATOR_CONTRACT,
@@ -34,16 +39,19 @@ def read_alloc(path: Path) -> dict[Address, GenesisAccount]:
     """Return a file's accounts, except for empty ones and the system contracts, whose
     storage describes the chain that the file came from. Raises Unreadable.
     """
-    document = parse_json(_unpacked_text(path), str(path))
+    document = parse_json(_decompressed_text(path), str(path))
     system = {entry.address: entry.code for entry in predeploys()}
     system |= {VALIDATOR_CONTRACT: validators_code(), CHANGES_CONTRACT: changes_code()}
     try:
-        table = {at: _normalized(row) for at, row in _accounts_of(document).items()}
+        table = {
+            at: _normalize_account(row)
+            for at, row in _extract_accounts(document).items()
+        }
         accounts = parse_alloc(table)
-        for at, account in accounts.items():
-            _validate(f"alloc.{hex_data(at)}", account, system.get(at))
+        for address, account in accounts.items():
+            _validate(f"alloc.{hex_data(address)}", account, system.get(address))
     except ValueError as error:
-        raise Unreadable(f"{path}: {error}") from None
+        raise UnreadableInputError(f"{path}: {error}") from None
     return {
         at: replace(account, storage={k: v for k, v in account.storage.items() if v})
         for at, account in accounts.items()
@@ -51,7 +59,7 @@ def read_alloc(path: Path) -> dict[Address, GenesisAccount]:
     }
 
 
-def _unpacked_text(path: Path) -> str:
+def _decompressed_text(path: Path) -> str:
     data = read_bytes(path, MAX_FILE_BYTES)
     in_hex = None
     if not data.startswith(GZIP_MAGIC):
@@ -63,13 +71,15 @@ def _unpacked_text(path: Path) -> str:
         with gzip.open(io.BytesIO(packed)) as file:
             data = file.read(MAX_FILE_BYTES + 1)
     except (OSError, EOFError, ValueError, zlib.error) as error:
-        raise Unreadable(f"{path} cannot be unpacked: {error}") from None
+        raise UnreadableInputError(f"{path} cannot be unpacked: {error}") from None
     if len(data) > MAX_FILE_BYTES:
-        raise Unreadable(f"{path} unpacks to more than {MAX_FILE_BYTES:,} bytes")
+        raise UnreadableInputError(
+            f"{path} unpacks to more than {MAX_FILE_BYTES:,} bytes"
+        )
     return decode_text(data, str(path))
 
 
-def _accounts_of(document: Any) -> dict[str, Any]:
+def _extract_accounts(document: Any) -> dict[str, Any]:
     # Besu's `operator generate-blockchain-config` reads its genesis from `genesis`.
     for key in ("genesis", "alloc", "accounts"):
         if isinstance(document, dict):
@@ -79,16 +89,18 @@ def _accounts_of(document: Any) -> dict[str, Any]:
     return document
 
 
-def _normalized(account: Any) -> Any:
+def _normalize_account(account: Any) -> Any:
     """Drop an account's blank fields, and mark its storage as hex. geth reads slots and
     their values as hex even without 0x.
     """
     if not isinstance(account, dict):
         return account
-    kept = {key: value for key, value in account.items() if value not in (None, "")}
-    if isinstance(storage := kept.get("storage"), dict):
-        kept["storage"] = {_as_hex(k): _as_hex(v) for k, v in storage.items()}
-    return kept
+    set_fields = {
+        key: value for key, value in account.items() if value not in (None, "")
+    }
+    if isinstance(storage := set_fields.get("storage"), dict):
+        set_fields["storage"] = {_as_hex(k): _as_hex(v) for k, v in storage.items()}
+    return set_fields
 
 
 def _as_hex(word: Any) -> Any:

@@ -14,10 +14,10 @@ import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from chandlery.node.chain.block import prev_randao_of
+from chandlery.node.chain.block import derive_prev_randao
 from chandlery.node.chain.genesis import ConsensusConfig, GenesisAccount, make_genesis
 from chandlery.node.execution.executor import BlockEnv, Call
-from chandlery.node.execution.select import choose, open_executor
+from chandlery.node.execution.select import choose_executor, open_executor
 from chandlery.node.primitives.types import Address
 
 GAS_LIMITS = (30_000_000, 60_000_000, 120_000_000, 240_000_000)
@@ -25,7 +25,9 @@ MIN_ROUND_TIMEOUT_MS = 500
 MAX_ROUND_TIMEOUT_MS = 4_000
 PROBE_GAS = 2_000_000
 MIN_PROBE_S = 0.1
-LOOP = bytes.fromhex("5b60016002015060005600")  # JUMPDEST PUSH PUSH ADD POP PUSH JUMP
+LOOP_BYTECODE = bytes.fromhex(
+    "5b60016002015060005600"
+)  # JUMPDEST PUSH PUSH ADD POP PUSH JUMP
 LOOP_ADDRESS = Address(bytes(19) + b"\xfe")
 
 
@@ -38,18 +40,20 @@ class Calibration:
     executor: str
     gas_per_s: float
 
-    def fit(self, consensus: ConsensusConfig, validators: int) -> ConsensusConfig:
+    def tune_consensus(
+        self, consensus: ConsensusConfig, validators: int
+    ) -> ConsensusConfig:
         """Return a copy of `consensus` whose gas limit and round timeout suit the
         measured speed.
         """
         shared = max(1.0, validators / (os.cpu_count() or 1))
         cap_s = MAX_ROUND_TIMEOUT_MS * consensus.round_timeout_cap_factor / 1000
-        fitting = [
+        feasible_limits = [
             limit
             for limit in GAS_LIMITS
             if limit / self.gas_per_s * shared <= cap_s / 4
         ]
-        gas_limit = fitting[-1] if fitting else GAS_LIMITS[0]
+        gas_limit = feasible_limits[-1] if feasible_limits else GAS_LIMITS[0]
         worst_ms = gas_limit / self.gas_per_s * shared * 1000
         timeout_ms = round(2 * worst_ms / consensus.round_timeout_cap_factor)
         timeout_ms = min(max(timeout_ms, MIN_ROUND_TIMEOUT_MS), MAX_ROUND_TIMEOUT_MS)
@@ -66,7 +70,8 @@ def calibrate(kind: str) -> Calibration:
     sender = Address(bytes(19) + b"\x01")
     genesis = make_genesis(1, [sender], {}, ConsensusConfig(), 0)
     genesis = replace(
-        genesis, alloc={**genesis.alloc, LOOP_ADDRESS: GenesisAccount(code=LOOP)}
+        genesis,
+        alloc={**genesis.alloc, LOOP_ADDRESS: GenesisAccount(code=LOOP_BYTECODE)},
     )
     env = BlockEnv(
         number=1,
@@ -74,7 +79,7 @@ def calibrate(kind: str) -> Calibration:
         coinbase=sender,
         gas_limit=PROBE_GAS,
         base_fee_per_gas=0,
-        prev_randao=prev_randao_of(genesis.digest, 1),
+        prev_randao=derive_prev_randao(genesis.digest, 1),
     )
     with tempfile.TemporaryDirectory() as directory:
         executor = open_executor(kind, Path(directory), genesis)
@@ -83,9 +88,9 @@ def calibrate(kind: str) -> Calibration:
             call = Call(sender, LOOP_ADDRESS, gas=PROBE_GAS)
             used, spent_s = 0, 0.0
             while spent_s < MIN_PROBE_S:
-                begun = time.process_time()
+                started_cpu_s = time.process_time()
                 used += view.call(call, env, {}).gas_used
-                spent_s += time.process_time() - begun
+                spent_s += time.process_time() - started_cpu_s
         finally:
             executor.close()
-    return Calibration(choose(kind), used / spent_s)
+    return Calibration(choose_executor(kind), used / spent_s)

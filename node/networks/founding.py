@@ -1,9 +1,9 @@
 """Founds a network with several operators, and recovers it after keys are lost.
 
     line = create_node(directory, "node.example:30301")   # the key stays in `directory`
-    founders = read_lines(texts)                          # the lines of all founders
-    genesis = agree(founders, time, chain_id, funded, consensus)
-    settle(directory, genesis, founders)                  # now `chandlery start`
+    founders = parse_founders(texts)  # the lines of all founders
+    genesis = build_founding_genesis(founders, time, chain_id, funded, consensus)
+    install_genesis(directory, genesis, founders)  # now `chandlery start`
 
 Each founder creates a node and sends its public peer line,
 "0x<node address>@HOST:PORT", to the others. The same keys and options produce the same
@@ -20,9 +20,9 @@ from pathlib import Path
 from socket import SOCK_DGRAM, getaddrinfo, socket
 from typing import Any
 
-from chandlery.common.documents import Unreadable, decode_text, read_bytes
-from chandlery.common.endpoints import place_of
-from chandlery.common.ports import free_ports, is_taken
+from chandlery.common.documents import UnreadableInputError, decode_text, read_bytes
+from chandlery.common.endpoints import format_host_port
+from chandlery.common.ports import free_ports, is_port_in_use
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.genesis import (
     ConsensusConfig,
@@ -30,28 +30,32 @@ from chandlery.node.chain.genesis import (
     load_genesis,
     make_genesis,
 )
-from chandlery.node.chain.validators import Continuation, ValidatorSet, successors
+from chandlery.node.chain.validators import (
+    Continuation,
+    ValidatorSet,
+    continuing_validators,
+)
 from chandlery.node.config import AUTO, RpcConfig, load_config
-from chandlery.node.gossip.records import is_near
+from chandlery.node.gossip.records import is_local_host
 from chandlery.node.networks.layout import (
     VOTING_BALANCE_WEI,
     NetworkError,
     change_settings,
-    keep_from_git,
     metrics_ports,
     render_toml,
+    write_gitignore,
 )
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.storage.block_store import SqliteBlockStore
 from chandlery.node.storage.data_folders import delete_data
-from chandlery.node.storage.directory import StateDirectory, give_to_owner
+from chandlery.node.storage.directory import StateDirectory, chown_to_directory_owner
 from chandlery.node.storage.keystore import KEY_FILE, create_node_key, node_address
 from chandlery.node.transport.certificates import create_certificate
 from chandlery.node.transport.settings import DialTarget, MeshError, parse_peer
 
 DEFAULT_PORT = 30301
-OWN_FILES = {
+NODE_FILES = {
     *("node.toml", "genesis.json", "accounts.json", "shop.json", "password", "tls"),
     *("safety.log", "returning", "blocks", "state", "logs", "pool.journal"),
     *("known_nodes", "VERSION", "LOCK", "HALTED", "lost+found"),
@@ -60,17 +64,19 @@ OWN_FILES = {
 """The names of the files that a node creates. A directory counts as free for a new node
 even if it contains these files, because they may be leftovers from a damaged node.
 """
-EVERYWHERE = "0.0.0.0"
-NOT_THERE = ("0.0.0.0", "::", "*")
-UNKNOWN = "HOST"
+ALL_INTERFACES = "0.0.0.0"
+WILDCARD_HOSTS = ("0.0.0.0", "::", "*")
+HOST_PLACEHOLDER = "HOST"
 """The placeholder for the host in `0x<address>@HOST:PORT`, used when the node cannot
 determine its own IP address.
 """
-MAX_LINES_BYTES = 64 * 1024
-_LINE = re.compile(
+MAX_FOUNDER_FILE_BYTES = 64 * 1024
+_PEER_LINE_PATTERN = re.compile(
     r"(?<![0-9a-z])(?:0x)?[0-9a-f]{40}@(?:\[[0-9a-f:.]+\]|[\w.-]+):[0-9]{1,5}(?![\w.:])"
 )
-_HOST = re.compile(r"[\w-]{1,63}(?:\.[\w-]{1,63})*\.?|[0-9a-fA-F:.]{2,45}", re.ASCII)
+_HOST_PATTERN = re.compile(
+    r"[\w-]{1,63}(?:\.[\w-]{1,63})*\.?|[0-9a-fA-F:.]{2,45}", re.ASCII
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,13 +114,13 @@ def create_node(
     if directory.exists() and not directory.is_dir():
         raise NetworkError(f"{directory} is a file; name a directory")
     _raise_if_in_use(directory)
-    is_told = endpoint != AUTO
-    if not is_told:
-        endpoint = f"localhost:{_usual_port()}"
-    target = _target(f"0x{'00' * 20}@{_with_port(endpoint)}")
-    if not _HOST.fullmatch(target.host):
+    is_explicit = endpoint != AUTO
+    if not is_explicit:
+        endpoint = f"localhost:{_default_or_free_port()}"
+    target = _parse_dial_target(f"0x{'00' * 20}@{_with_port(endpoint)}")
+    if not _HOST_PATTERN.fullmatch(target.host):
         raise NetworkError("--address is HOST:PORT, such as node.example:30301")
-    if target.host in NOT_THERE:
+    if target.host in WILDCARD_HOSTS:
         raise NetworkError(
             f"{target.host} is an address to listen on: name one that others reach"
         )
@@ -122,21 +128,25 @@ def create_node(
     directory.mkdir(parents=True, exist_ok=True)
     key = create_node_key(directory, key=key)
     create_certificate(directory / "tls")
-    own = {
-        "p2p.host": target.host if is_told and is_near(target.host) else EVERYWHERE,
+    p2p_settings = {
+        "p2p.host": target.host
+        if is_explicit and is_local_host(target.host)
+        else ALL_INTERFACES,
         "p2p.port": target.port,
-        "p2p.address": target.endpoint.lower() if is_told else AUTO,
+        "p2p.address": target.endpoint.lower() if is_explicit else AUTO,
         "p2p.peers": [],
         "metrics.port": metrics_ports([rpc_port], are_fixed=True)[0],
     }
-    (directory / "node.toml").write_text(render_toml({**own, **(settings or {})}))
-    keep_from_git(directory)
+    (directory / "node.toml").write_text(
+        render_toml({**p2p_settings, **(settings or {})})
+    )
+    write_gitignore(directory)
     return Founder(key.address, target.endpoint.lower())
 
 
-def _usual_port() -> int:
-    is_free = not is_taken(EVERYWHERE, DEFAULT_PORT)
-    return DEFAULT_PORT if is_free else free_ports(1, EVERYWHERE)[0]
+def _default_or_free_port() -> int:
+    is_free = not is_port_in_use(ALL_INTERFACES, DEFAULT_PORT)
+    return DEFAULT_PORT if is_free else free_ports(1, ALL_INTERFACES)[0]
 
 
 def _raise_if_in_use(directory: Path) -> None:
@@ -150,7 +160,7 @@ def _raise_if_in_use(directory: Path) -> None:
     foreign = [
         name
         for name in names
-        if name.partition(".")[0] and name not in OWN_FILES
+        if name.partition(".")[0] and name not in NODE_FILES
         if not name.startswith(("safety.log.", "blocks.", "state."))
     ]
     if foreign:
@@ -160,30 +170,32 @@ def _raise_if_in_use(directory: Path) -> None:
         )
 
 
-def own_host(peers: Sequence[str]) -> str | None:
+def local_ip_towards(peers: Sequence[str]) -> str | None:
     """Return the local IP address from which this machine would reach the peers, or
     None if it has no route to any of them. No packet is sent to the peers.
     """
     for line in peers:
         with suppress(OSError):
-            found = getaddrinfo(_target(line).host, DEFAULT_PORT, type=SOCK_DGRAM)
-            for family, kind, _, _, address in found:
+            addrinfos = getaddrinfo(
+                _parse_dial_target(line).host, DEFAULT_PORT, type=SOCK_DGRAM
+            )
+            for family, kind, _, _, address in addrinfos:
                 with suppress(OSError), socket(family, kind) as probe:
                     probe.connect(address)
                     return str(probe.getsockname()[0]).partition("%")[0]
     return None
 
 
-def own_line(directory: Path) -> Founder:
+def read_own_founder(directory: Path) -> Founder:
     """Return the address and endpoint of the node in `directory`. Raises NetworkError,
     KeyFileError or ConfigError.
     """
     config = load_config(directory, environment={}).p2p
     if config.address == AUTO:
-        host = own_host(config.peers) or UNKNOWN
-        return Founder(node_address(directory), place_of(host, config.port))
-    endpoint = config.address or place_of(config.host, config.port)
-    if _target(f"0x{'00' * 20}@{endpoint}").host in NOT_THERE:
+        host = local_ip_towards(config.peers) or HOST_PLACEHOLDER
+        return Founder(node_address(directory), format_host_port(host, config.port))
+    endpoint = config.address or format_host_port(config.host, config.port)
+    if _parse_dial_target(f"0x{'00' * 20}@{endpoint}").host in WILDCARD_HOSTS:
         raise NetworkError(
             f"{directory / 'node.toml'} does not say at which address others reach "
             'this node: add address = "HOST:PORT" below [p2p]'
@@ -191,7 +203,7 @@ def own_line(directory: Path) -> Founder:
     return Founder(node_address(directory), endpoint)
 
 
-def read_lines(words: Iterable[str]) -> list[Founder]:
+def parse_founders(words: Iterable[str]) -> list[Founder]:
     """Parse the founding validators. Each item of `words` is either text with lines of
     the form `0x<address>@HOST:PORT`, or the name of a file with such lines.
 
@@ -200,23 +212,25 @@ def read_lines(words: Iterable[str]) -> list[Founder]:
     """
     founders: dict[Address, Founder] = {}
     endpoints: dict[str, Founder] = {}
-    for line in _lines(words):
-        target = _target(line)
-        found = Founder(target.address, target.endpoint.lower())
-        same = founders.get(found.address)
-        if same is not None:
-            text = f"the line {found.line} is there twice"
-            if same.endpoint != found.endpoint:
+    for line in _collect_peer_lines(words):
+        target = _parse_dial_target(line)
+        new_founder = Founder(target.address, target.endpoint.lower())
+        duplicate = founders.get(new_founder.address)
+        if duplicate is not None:
+            text = f"the line {new_founder.line} is there twice"
+            if duplicate.endpoint != new_founder.endpoint:
                 text = (
-                    f"0x{found.address.hex()} has two addresses, {same.endpoint} and "
-                    f"{found.endpoint}: ask its owner which one is correct"
+                    f"0x{new_founder.address.hex()} has two addresses, "
+                    f"{duplicate.endpoint} and "
+                    f"{new_founder.endpoint}: ask its owner which one is correct"
                 )
             raise NetworkError(text)
-        if found.endpoint in endpoints:
+        if new_founder.endpoint in endpoints:
             raise NetworkError(
-                f"two nodes have the address {found.endpoint}: each needs its own port"
+                f"two nodes have the address {new_founder.endpoint}: each needs its "
+                "own port"
             )
-        founders[found.address] = endpoints[found.endpoint] = found
+        founders[new_founder.address] = endpoints[new_founder.endpoint] = new_founder
     if not founders:
         raise NetworkError(
             "no peer line was given; expected 0x<node address>@HOST:PORT"
@@ -224,7 +238,7 @@ def read_lines(words: Iterable[str]) -> list[Founder]:
     return sorted(founders.values(), key=lambda founder: founder.address)
 
 
-def agree(
+def build_founding_genesis(
     founders: Sequence[Founder],
     timestamp: int,
     chain_id: int,
@@ -246,7 +260,7 @@ def agree(
     )
 
 
-def settle(
+def install_genesis(
     directory: Path,
     genesis: Genesis,
     peers: Sequence[Founder],
@@ -257,18 +271,18 @@ def settle(
     This function may be called again. While the node has no blocks, a later call may
     even pass a different genesis.
 
-    Set `is_returning` if the node reuses a validator key whose log of signed messages
-    is lost. Raises NetworkError.
+    Set `is_returning` if the node reuses a validator key whose log of signed
+    messages is lost. Raises NetworkError.
     """
-    own = node_address(directory)
+    own_address = node_address(directory)
     _remove_former_stores(directory, genesis)
     text = json.dumps(genesis.to_json(), indent=1) + "\n"
     (directory / "genesis.json").write_text(text)
-    others = [peer.line for peer in peers if peer.address != own]
+    others = [peer.line for peer in peers if peer.address != own_address]
     change_settings(directory / "node.toml", {"p2p.peers": others})
     if not (directory / "VERSION").exists():
-        StateDirectory.create(directory, genesis.digest, own, is_returning)
-    give_to_owner(directory)
+        StateDirectory.create(directory, genesis.digest, own_address, is_returning)
+    chown_to_directory_owner(directory)
 
 
 def _remove_former_stores(directory: Path, genesis: Genesis) -> None:
@@ -282,9 +296,9 @@ def _remove_former_stores(directory: Path, genesis: Genesis) -> None:
         return
     # Opening the directory takes its lock, which ensures that no running node is using
     # it.
-    opened = StateDirectory.open(directory)
+    state_dir = StateDirectory.open(directory)
     try:
-        store, safety = opened.open_stores(former.digest, node_address(directory))
+        store, safety = state_dir.open_stores(former.digest, node_address(directory))
         head = store.head()
         safety.close()
         store.close()
@@ -297,23 +311,23 @@ def _remove_former_stores(directory: Path, genesis: Genesis) -> None:
         (directory / "safety.log").unlink(missing_ok=True)
         delete_data(directory)
     finally:
-        opened.close()
+        state_dir.close()
 
 
-def _lines(words: Iterable[str]) -> list[str]:
+def _collect_peer_lines(arguments: Iterable[str]) -> list[str]:
     lines: list[str] = []
-    for word in words:
+    for word in arguments:
         text = word
         if "@" not in word:
             try:
-                text = decode_text(read_bytes(Path(word), MAX_LINES_BYTES), word)
-            except Unreadable as error:
+                text = decode_text(read_bytes(Path(word), MAX_FOUNDER_FILE_BYTES), word)
+            except UnreadableInputError as error:
                 raise NetworkError(f"{error} (a line is 0x...@HOST:PORT)") from None
         for line in text.splitlines():
             visible = "".join(filter(str.isprintable, line.partition("#")[0].lower()))
-            plain = re.sub(r"\s*([@:])\s*", r"\1", visible).strip()
-            found = _LINE.findall(plain)
-            lines += found or ([plain] if plain else [])
+            normalized = re.sub(r"\s*([@:])\s*", r"\1", visible).strip()
+            matches = _PEER_LINE_PATTERN.findall(normalized)
+            lines += matches or ([normalized] if normalized else [])
     return lines
 
 
@@ -323,7 +337,7 @@ def _with_port(endpoint: str) -> str:
     return endpoint if has_port or not endpoint else f"{endpoint}:{DEFAULT_PORT}"
 
 
-def _target(line: str) -> DialTarget:
+def _parse_dial_target(line: str) -> DialTarget:
     try:
         return parse_peer(line)
     except MeshError as error:
@@ -346,18 +360,18 @@ def continue_without(directory: Path, lost: Sequence[Address]) -> Continuation:
     different list. Raises NetworkError.
     """
     genesis = load_genesis(directory)
-    opened = StateDirectory.open(directory)
+    state_dir = StateDirectory.open(directory)
     try:
-        own = node_address(directory)
-        store, safety = opened.open_stores(genesis.digest, own)
+        own_address = node_address(directory)
+        store, safety = state_dir.open_stores(genesis.digest, own_address)
         try:
-            record = _record(store, genesis, lost)
-            if own in lost:
+            record = _continuation_record(store, genesis, lost)
+            if own_address in lost:
                 raise NetworkError(
-                    f"0x{own.hex()} is this node: name those that are lost"
+                    f"0x{own_address.hex()} is this node: name those that are lost"
                 )
-            if own in record.validators and safety.load().can_sign:
-                safety.begin_anew(record.height + 1)
+            if own_address in record.validators and safety.load().can_sign:
+                safety.clear_prepared_block(record.height + 1)
         finally:
             safety.close()
             store.close()
@@ -366,11 +380,11 @@ def continue_without(directory: Path, lost: Sequence[Address]) -> Continuation:
         text = json.dumps(continued.to_json(), indent=1) + "\n"
         (directory / "genesis.json").write_text(text)
     finally:
-        opened.close()
+        state_dir.close()
     return record
 
 
-def _record(
+def _continuation_record(
     store: SqliteBlockStore, genesis: Genesis, lost: Sequence[Address]
 ) -> Continuation:
     head = store.head()
@@ -380,11 +394,11 @@ def _record(
         )
     header = Block.decode(head.block).header
     earlier = [c for c in genesis.continued if c.parent != header.digest]
-    before = successors(earlier, header.number, header.digest)
-    members = before or store.validators_of(Hash32(header.extra_data))
+    before = continuing_validators(earlier, header.number, header.digest)
+    members = before or store.validators_by_hash(Hash32(header.extra_data))
     assert members is not None, "the store has the set of its newest block"
-    if strangers := [who for who in lost if who not in members]:
-        raise NetworkError(f"0x{strangers[0].hex()} is not a current validator")
+    if non_validators := [who for who in lost if who not in members]:
+        raise NetworkError(f"0x{non_validators[0].hex()} is not a current validator")
     left = [who for who in members.addresses if who not in lost]
     if not left:
         raise NetworkError("no validator would remain")
@@ -393,7 +407,11 @@ def _record(
             f"the other {len(left)} are a quorum: vote the lost ones out with "
             "`chandlery validators remove`"
         )
-    gone = tuple(sorted(set(lost)))
+    lost_sorted = tuple(sorted(set(lost)))
     return Continuation(
-        genesis.digest, header.number, header.digest, ValidatorSet.of(left), gone
+        genesis.digest,
+        header.number,
+        header.digest,
+        ValidatorSet.from_addresses(left),
+        lost_sorted,
     )

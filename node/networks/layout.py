@@ -22,10 +22,15 @@ from itertools import permutations, product
 from pathlib import Path
 from typing import Any
 
-from chandlery.common.documents import Unreadable, read_json, read_text, write_file
-from chandlery.common.endpoints import place_of, url_here
-from chandlery.common.ports import free_ports, is_taken, why_taken
-from chandlery.common.processes.control import CONTROL_SOCKET
+from chandlery.common.documents import (
+    UnreadableInputError,
+    read_json,
+    read_text,
+    write_file,
+)
+from chandlery.common.endpoints import format_host_port, local_url
+from chandlery.common.ports import describe_bind_error, free_ports, is_port_in_use
+from chandlery.common.processes.control import CONTROL_SOCKET_FILE
 from chandlery.common.processes.descriptor import publish_target
 from chandlery.node.chain.genesis import (
     MAX_FILE_BYTES,
@@ -36,7 +41,7 @@ from chandlery.node.chain.genesis import (
     load_genesis,
     make_genesis,
 )
-from chandlery.node.chain.validators import faulty_max, quorum
+from chandlery.node.chain.validators import max_faulty, quorum
 from chandlery.node.config import SECTIONS, ConfigError, MetricsConfig, load_config
 from chandlery.node.primitives.keccak import parse_address, to_checksum_address
 from chandlery.node.primitives.secp256k1 import PrivateKey
@@ -57,14 +62,14 @@ VOTING_BALANCE_WEI = 100 * 10**18
 """Each validator's initial balance, which pays the fees of its votes to add or remove
 validators.
 """
-METRICS_ABOVE = 1_000
+METRICS_PORT_OFFSET = 1_000
 MAX_PORT = 65_535
-NODE_NAME = re.compile(r"node[0-9]+\Z")
+NODE_NAME_PATTERN = re.compile(r"node[0-9]+\Z")
 VALIDATOR = "validator"
 FOLLOWER = "follower"
-REMOVED = "removed"
+REMOVED_FOLDER = "removed"
 """The subdirectory that keeps the directories of removed nodes."""
-JOINING = "joining"
+JOINING_FILE = "joining"
 """The file that holds a node's intended role until `network add` has finished."""
 
 
@@ -105,7 +110,7 @@ class NetworkPlan:
 
 
 @dataclass(frozen=True, slots=True)
-class NodePlace:
+class LocalNode:
     """The name, directory and addresses of one node in a local network."""
 
     name: str
@@ -127,7 +132,7 @@ class NodePlace:
         return f"{hex_data(self.address)}@{self.p2p_address}"
 
 
-def create_network(directory: Path, plan: NetworkPlan) -> list[NodePlace]:
+def create_network(directory: Path, plan: NetworkPlan) -> list[LocalNode]:
     """Create all files below `directory`, or none. Raises NetworkError."""
     _validate(directory, plan)
     settings = _node_settings(plan)
@@ -140,12 +145,12 @@ def create_network(directory: Path, plan: NetworkPlan) -> list[NodePlace]:
         raise NetworkError(f"alloc: the genesis would exceed {MAX_FILE_BYTES:,} bytes")
     lines = {
         name: f"0x{keys[name].address.hex()}@"
-        + place_of(own["p2p.host"], own["p2p.port"])
+        + format_host_port(own["p2p.host"], own["p2p.port"])
         for name, own in settings.items()
     }
     followers = plan.names[plan.validators :]
     with _new_directory(directory):
-        keep_from_git(directory)
+        write_gitignore(directory)
         (directory / "genesis.json").write_text(text)
         _write_accounts(directory / "accounts.json", demo, genesis)
         for name, key in keys.items():
@@ -153,12 +158,12 @@ def create_network(directory: Path, plan: NetworkPlan) -> list[NodePlace]:
             write_node(directory / name, key, peers | settings[name], genesis)
             for follower in followers:
                 Invitations(directory / name).allow(keys[follower].address)
-        places = [
+        nodes = [
             replace(place, role=FOLLOWER) if place.name in followers else place
             for place in read_network(directory)
         ]
-        write_descriptor(directory, places, genesis)
-    return places
+        write_descriptor(directory, nodes, genesis)
+    return nodes
 
 
 @contextmanager
@@ -229,25 +234,27 @@ def _node_settings(plan: NetworkPlan) -> dict[str, dict[str, Any]]:
     try:
         free = free_ports(2 * count, plan.host)
     except OSError as error:
-        raise NetworkError(f"cannot listen on this host: {why_taken(error)}") from None
-    rpc_ports = _ports(plan.rpc_port, count) or free[:count]
-    p2p_ports = _ports(plan.p2p_port, count) or free[count:]
+        raise NetworkError(
+            f"cannot listen on this host: {describe_bind_error(error)}"
+        ) from None
+    rpc_ports = _consecutive_ports(plan.rpc_port, count) or free[:count]
+    p2p_ports = _consecutive_ports(plan.p2p_port, count) or free[count:]
     admin_ports = metrics_ports(rpc_ports, are_fixed=bool(plan.rpc_port))
     nodes = {}
-    for at, name in enumerate(plan.names):
-        own = nodes[name] = {
+    for index, name in enumerate(plan.names):
+        node_settings = nodes[name] = {
             "p2p.host": plan.host,
-            "p2p.port": p2p_ports[at],
+            "p2p.port": p2p_ports[index],
             "rpc.host": plan.host,
-            "rpc.port": rpc_ports[at],
-            "metrics.port": admin_ports[at],
-            "executor.threads": _threads(count),
+            "rpc.port": rpc_ports[index],
+            "metrics.port": admin_ports[index],
+            "executor.threads": _threads_per_node(count),
             **plan.settings,
             **plan.node_settings.get(name, {}),
         }
         # Peers and clients must know these ports before the node starts.
-        own["rpc.port"] = own["rpc.port"] or free[at]
-        own["p2p.port"] = own["p2p.port"] or free[count + at]
+        node_settings["rpc.port"] = node_settings["rpc.port"] or free[index]
+        node_settings["p2p.port"] = node_settings["p2p.port"] or free[count + index]
     _check_ports_differ(nodes)
     return nodes
 
@@ -260,12 +267,12 @@ def _check_ports_differ(nodes: Mapping[str, Mapping[str, Any]]) -> None:
             raise NetworkError(f"{users[port]} and {user} are both {port}")
 
 
-def keep_from_git(directory: Path) -> None:
+def write_gitignore(directory: Path) -> None:
     """Write a .gitignore, so that `git add .` never stages the directory's keys."""
     (directory / ".gitignore").write_text("*\n")
 
 
-def _threads(validators: int) -> int:
+def _threads_per_node(validators: int) -> int:
     """Return the number of executor threads per node, dividing this machine's cores
     among the validators. A result of 0 means one thread per core.
     """
@@ -287,7 +294,7 @@ def _validate(directory: Path, plan: NetworkPlan) -> None:
         )
 
 
-def _ports(first: int, count: int) -> list[int]:
+def _consecutive_ports(first: int, count: int) -> list[int]:
     """Return `count` consecutive ports, or an empty list if `first` is 0."""
     return list(range(first, first + count)) if first else []
 
@@ -295,14 +302,20 @@ def _ports(first: int, count: int) -> list[int]:
 def metrics_ports(rpc_ports: Sequence[int], are_fixed: bool) -> list[int]:
     """Return a metrics port for each JSON-RPC port.
 
-    If `are_fixed` is true, each metrics port is the JSON-RPC port plus `METRICS_ABOVE`.
-    Such predictable ports suit a Prometheus configuration. If `are_fixed` is false, or
-    if one of those ports is unavailable, arbitrary free ports are returned.
+    If `are_fixed` is true, each metrics port is the JSON-RPC port plus
+    `METRICS_PORT_OFFSET`. Such predictable ports suit a Prometheus configuration. If
+    `are_fixed` is false, or if one of those ports is unavailable, arbitrary free ports
+    are returned.
     """
-    host, wanted = MetricsConfig().host, [port + METRICS_ABOVE for port in rpc_ports]
-    if not are_fixed or any(p > MAX_PORT or is_taken(host, p) for p in wanted):
-        return free_ports(len(wanted), host)
-    return wanted
+    host, preferred_ports = (
+        MetricsConfig().host,
+        [port + METRICS_PORT_OFFSET for port in rpc_ports],
+    )
+    if not are_fixed or any(
+        p > MAX_PORT or is_port_in_use(host, p) for p in preferred_ports
+    ):
+        return free_ports(len(preferred_ports), host)
+    return preferred_ports
 
 
 def _write_accounts(path: Path, keys: Sequence[PrivateKey], genesis: Genesis) -> None:
@@ -321,12 +334,13 @@ def render_toml(settings: dict[str, Any]) -> str:
     """Return the text of a node.toml that contains only the given settings."""
     lines = ["# Settings of one node; omitted settings have their defaults."]
     for section, factory in SECTIONS.items():
-        known = [f.name for f in fields(factory)]
-        given = [key for key in known if f"{section}.{key}" in settings]
-        if given:
+        field_names = [f.name for f in fields(factory)]
+        set_keys = [key for key in field_names if f"{section}.{key}" in settings]
+        if set_keys:
             lines.append(f"\n[{section}]")
             lines += [
-                f"{key} = {_toml_value(settings[f'{section}.{key}'])}" for key in given
+                f"{key} = {_toml_value(settings[f'{section}.{key}'])}"
+                for key in set_keys
             ]
     return "\n".join(lines) + "\n"
 
@@ -354,37 +368,39 @@ def with_settings(path: Path, settings: Mapping[str, Any]) -> str:
 
     try:
         document = tomlkit.parse(read_text(path))
-    except (Unreadable, ValueError) as error:
+    except (UnreadableInputError, ValueError) as error:
         raise NetworkError(f"{path} cannot be changed: {error}") from None
     for name, value in settings.items():
         section, _, key = name.partition(".")
-        found = tomlkit.item(value)
-        if isinstance(found, tomlkit.items.Array):
-            found.multiline(True)
-        document.setdefault(section, tomlkit.table())[key] = found
+        toml_item = tomlkit.item(value)
+        if isinstance(toml_item, tomlkit.items.Array):
+            toml_item.multiline(True)
+        document.setdefault(section, tomlkit.table())[key] = toml_item
     return tomlkit.dumps(document)
 
 
-def read_network(directory: Path) -> list[NodePlace]:
+def read_network(directory: Path) -> list[LocalNode]:
     """Return the nodes of a network directory in order. Raises NetworkError."""
-    found = (
-        [child for child in directory.iterdir() if NODE_NAME.match(child.name)]
+    node_dirs = (
+        [child for child in directory.iterdir() if NODE_NAME_PATTERN.match(child.name)]
         if directory.is_dir()
         else []
     )
-    if not found:
+    if not node_dirs:
         raise NetworkError(
             f"{directory} holds no network; make one with `chandlery init {directory}`"
         )
-    roles = {name: place.role for name, place in described_places(directory).items()}
+    roles = {
+        name: place.role for name, place in nodes_from_descriptor(directory).items()
+    }
     return [
-        replace(read_node(node), role=roles.get(node.name) or _undescribed_role(node))
-        for node in sorted(found, key=lambda path: node_number(path.name))
+        replace(read_node(node), role=roles.get(node.name) or _inferred_role(node))
+        for node in sorted(node_dirs, key=lambda path: node_number(path.name))
     ]
 
 
-def _undescribed_role(node: Path) -> str:
-    return FOLLOWER if (node / JOINING).exists() else VALIDATOR
+def _inferred_role(node: Path) -> str:
+    return FOLLOWER if (node / JOINING_FILE).exists() else VALIDATOR
 
 
 def node_number(name: str) -> int:
@@ -392,14 +408,14 @@ def node_number(name: str) -> int:
     return int(name.removeprefix("node"))
 
 
-def described_places(directory: Path) -> dict[str, NodePlace]:
+def nodes_from_descriptor(directory: Path) -> dict[str, LocalNode]:
     """Return the nodes listed in descriptor.json, even if their folders are missing."""
     try:
         table = read_json(directory / "descriptor.json")
         urls = {row["component"]: str(row["url"]) for row in table["endpoints"]}
         peers = {row["to"]: str(row["address"]) for row in table["links"]}
         return {
-            row["name"]: NodePlace(
+            row["name"]: LocalNode(
                 name=row["name"],
                 directory=directory / row["name"],
                 address=parse_address(row["address"]),
@@ -413,41 +429,41 @@ def described_places(directory: Path) -> dict[str, NodePlace]:
         return {}
 
 
-def read_node(node: Path) -> NodePlace:
+def read_node(node: Path) -> LocalNode:
     """Return a node's name and addresses from the files in its directory. If those
     files are damaged, use the network's descriptor.json instead.
     """
     try:
-        return _place_as_configured(node)
+        return _node_from_config(node)
     except (ConfigError, KeyFileError) as error:
-        described = described_places(node.parent).get(node.name)
+        described = nodes_from_descriptor(node.parent).get(node.name)
         if described is None:
             raise
         return replace(described, fault=str(error))
 
 
-def _place_as_configured(node: Path) -> NodePlace:
+def _node_from_config(node: Path) -> LocalNode:
     config = load_config(node, environment={})
-    return NodePlace(
+    return LocalNode(
         name=node.name,
         directory=node,
         address=node_address(node),
-        rpc_url=url_here(config.rpc.host, config.rpc.port),
-        p2p_address=place_of(config.p2p.host, config.p2p.port),
+        rpc_url=local_url(config.rpc.host, config.rpc.port),
+        p2p_address=format_host_port(config.p2p.host, config.p2p.port),
     )
 
 
-def durability_of(n: int) -> str:
+def describe_durability(n: int) -> str:
     """Describe how durable an acknowledged write is on a chain of `n` validators."""
     return (
         f"acknowledged means final: {quorum(n)} of {n} validators hold the block's "
         f"body on disk (fsync) and have signed it; "
-        f"Byzantine validators tolerated: {faulty_max(n)}"
+        f"Byzantine validators tolerated: {max_faulty(n)}"
     )
 
 
 def write_descriptor(
-    directory: Path, places: Sequence[NodePlace], genesis: Genesis
+    directory: Path, places: Sequence[LocalNode], genesis: Genesis
 ) -> None:
     """Write descriptor.json, which tells clients the network's endpoints."""
     n = sum(place.role == VALIDATOR for place in places)
@@ -471,21 +487,23 @@ def write_descriptor(
             "genesis_hash": hex_data(genesis.digest),
             "genesis": str((directory / "genesis.json").resolve()),
         },
-        durability=durability_of(n),
+        durability=describe_durability(n),
         software={"chandlery": version("chandlery")},
     )
 
 
-def correct_descriptor(directory: Path, places: Sequence[NodePlace]) -> None:
+def correct_descriptor(directory: Path, places: Sequence[LocalNode]) -> None:
     """Rewrite descriptor.json if the network directory has been moved."""
     try:
         control = read_json(directory / "descriptor.json")["control"]
-    except (Unreadable, LookupError, TypeError):
+    except (UnreadableInputError, LookupError, TypeError):
         control = None
-    if control != str((directory / CONTROL_SOCKET).resolve()):
-        write_descriptor(directory, places, load_genesis(whole_one(places).directory))
+    if control != str((directory / CONTROL_SOCKET_FILE).resolve()):
+        write_descriptor(
+            directory, places, load_genesis(first_readable_node(places).directory)
+        )
 
 
-def whole_one(places: Sequence[NodePlace]) -> NodePlace:
+def first_readable_node(places: Sequence[LocalNode]) -> LocalNode:
     """Return a node with readable settings, or the first node if there is none."""
     return next((place for place in places if not place.fault), places[0])

@@ -1,6 +1,7 @@
 """The partition and the delays that are in force between a local network's nodes.
 
-    faults = LinkFaults().partitioned([["node1", "node2"]], names).delayed(200, [])
+    faults = LinkFaults().with_partition([["node1", "node2"]], names)
+    faults = faults.with_delay(200, [])
     await relays.apply(faults, places)
 
 Only the links that a fault affects pass through relays. The supervisor lists those
@@ -16,10 +17,10 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.common.documents import did_you_mean, write_file
-from chandlery.node.networks.layout import NodePlace, node_number
+from chandlery.node.networks.layout import LocalNode, node_number
 from chandlery.node.networks.relays import RelayMesh
 
-ROUTES = "routes"
+ROUTES_FOLDER = "routes"
 """The subdirectory of a network that holds each node's routes during a fault."""
 MAX_DELAY_MS = 1_000
 """Maximum one-way delay. With more, the handshake between two peers would time out, and
@@ -43,47 +44,48 @@ class LinkFaults:
     """The one-way delay of the nodes that have no delay of their own."""
     node_delays_ms: Mapping[str, int] = field(default_factory=dict)
 
-    def partitioned(
+    def with_partition(
         self, groups: Sequence[Sequence[str]], names: Sequence[str]
     ) -> "LinkFaults":
         """Replace the partition. The unlisted ones of `names` form one more group."""
-        listed = [name for group in groups for name in group]
-        check_names(listed, names)
-        if twice := [name for name in names if listed.count(name) > 1]:
-            raise InvalidRequest(f"{twice[0]} is listed twice")
-        rest = [name for name in names if name not in listed]
+        listed_names = [name for group in groups for name in group]
+        check_names(listed_names, names)
+        if duplicates := [name for name in names if listed_names.count(name) > 1]:
+            raise InvalidRequest(f"{duplicates[0]} is listed twice")
+        rest = [name for name in names if name not in listed_names]
         sides = [sorted(group, key=node_number) for group in (*groups, rest) if group]
         if len(sides) < 2:
             raise InvalidRequest("all nodes are in one group; leave at least one out")
         return replace(self, partition=sides)
 
-    def delayed(self, ms: int, nodes: Sequence[str]) -> "LinkFaults":
+    def with_delay(self, ms: int, nodes: Sequence[str]) -> "LinkFaults":
         """Set the delay of `nodes`, or of all nodes if none is given."""
         if not 0 <= ms <= MAX_DELAY_MS:
             raise InvalidRequest(f"the delay must be between 0 and {MAX_DELAY_MS} ms")
         if not nodes:
             return replace(self, delay_ms=ms, node_delays_ms={})
-        own = {**self.node_delays_ms, **dict.fromkeys(nodes, ms)}
+        node_delays = {**self.node_delays_ms, **dict.fromkeys(nodes, ms)}
         return replace(
-            self, node_delays_ms={n: v for n, v in own.items() if v != self.delay_ms}
+            self,
+            node_delays_ms={n: v for n, v in node_delays.items() if v != self.delay_ms},
         )
 
-    def after(
+    def apply_request(
         self, op: str, request: Mapping[str, Any], names: Sequence[str]
     ) -> "LinkFaults":
         """Return the faults after a `partition`, `delay` or `heal` request."""
         if op == "partition":
-            return self.partitioned(request["groups"], names)
+            return self.with_partition(request["groups"], names)
         if op == "delay":
             check_names(request["nodes"], names)
-            return self.delayed(request["delay_ms"], request["nodes"])
+            return self.with_delay(request["delay_ms"], request["nodes"])
         return LinkFaults()
 
     def with_node(self, name: str, beside: str) -> "LinkFaults":
         """Put a node that is in no group into the group of the node `beside`."""
-        if not self.partition or self._side(name) is not None:
+        if not self.partition or self._group_index(name) is not None:
             return self
-        side = self._side(beside) or 0
+        side = self._group_index(beside) or 0
         groups = [list(group) for group in self.partition]
         groups[side].append(name)
         return replace(self, partition=groups)
@@ -95,9 +97,9 @@ class LinkFaults:
         delays = {n: ms for n, ms in self.node_delays_ms.items() if n != name}
         return LinkFaults(groups if len(groups) > 1 else (), self.delay_ms, delays)
 
-    def is_cut(self, one: str, other: str) -> bool:
+    def is_partitioned(self, one: str, other: str) -> bool:
         """Return whether the partition separates two nodes."""
-        return self._side(one) != self._side(other)
+        return self._group_index(one) != self._group_index(other)
 
     def delay_between(self, one: str, other: str) -> int:
         """Return a link's one-way delay in ms: the greater of its two nodes' delays."""
@@ -108,19 +110,19 @@ class LinkFaults:
         groups = self.partition or [names]
         return max(([n for n in names if n in group] for group in groups), key=len)
 
-    def sentences(self) -> list[str]:
+    def describe(self) -> list[str]:
         """Describe each active fault in one line."""
         lines = []
         if self.partition:
             lines.append(f"partition: {' | '.join(map(','.join, self.partition))}")
         if self.delay_ms:
-            which = "the other nodes" if self.node_delays_ms else "all nodes"
-            lines.append(f"delay: {self.delay_ms} ms each way on the links of {which}")
-        own = [
+            scope = "the other nodes" if self.node_delays_ms else "all nodes"
+            lines.append(f"delay: {self.delay_ms} ms each way on the links of {scope}")
+        per_node_lines = [
             f"delay: {ms} ms each way on the links of {name}"
             for name, ms in self.node_delays_ms.items()
         ]
-        return own + lines
+        return per_node_lines + lines
 
     def as_json(self) -> dict[str, Any]:
         """Return the keyword arguments from which an equal object is constructed."""
@@ -130,7 +132,7 @@ class LinkFaults:
             "node_delays_ms": dict(self.node_delays_ms),
         }
 
-    def _side(self, name: str) -> int | None:
+    def _group_index(self, name: str) -> int | None:
         sides = enumerate(self.partition)
         return next((at for at, group in sides if name in group), None)
 
@@ -140,9 +142,11 @@ def check_names(given: Sequence[str], names: Sequence[str]) -> None:
     for name in given:
         if name not in names:
             # Any other text could be a misplaced secret.
-            shown = f" '{name}'" if name.isalnum() and len(name) <= 12 else " so named"
+            name_note = (
+                f" '{name}'" if name.isalnum() and len(name) <= 12 else " so named"
+            )
             raise InvalidRequest(
-                f"there is no node{shown}; {did_you_mean(name, names)}"
+                f"there is no node{name_note}; {did_you_mean(name, names)}"
             )
 
 
@@ -150,7 +154,7 @@ class FaultRelays:
     """Puts relays into the links that faults affect. Use it on one event loop."""
 
     def __init__(self, directory: Path) -> None:
-        self._folder = directory.absolute() / ROUTES
+        self._folder = directory.absolute() / ROUTES_FOLDER
         self._mesh = RelayMesh()
         self.routes: dict[str, list[str]] = {}
         """The peer lines of the relays through which each node dials."""
@@ -159,24 +163,27 @@ class FaultRelays:
         """Return the value of a node's setting `p2p.routes`."""
         return self._folder / name
 
-    async def apply(self, faults: LinkFaults, places: Sequence[NodePlace]) -> None:
+    async def apply(self, faults: LinkFaults, places: Sequence[LocalNode]) -> None:
         """Open, set and close relays so that exactly these faults are in force."""
         nodes = {node_number(place.name): place for place in places}
         pairs = {
             (node_number(a.name), node_number(b.name)): (a.name, b.name)
             for a, b in permutations(places, 2)
-            if faults.is_cut(a.name, b.name) or faults.delay_between(a.name, b.name)
+            if faults.is_partitioned(a.name, b.name)
+            or faults.delay_between(a.name, b.name)
         }
         await self._mesh.connect(nodes, pairs)
         for pair, link in self._mesh.links.items():
             link.delay_s = faults.delay_between(*pairs[pair]) / 1000
-            if not faults.is_cut(*pairs[pair]):
-                link.mend()
+            if not faults.is_partitioned(*pairs[pair]):
+                link.heal()
             elif not link.is_cut:
                 # A direct link closes when it is cut, so a relayed one does the same.
                 link.cut()
-                link.drop()
-        self.routes = {p.name: self._mesh.peers_of(at) for at, p in nodes.items()}
+                link.abort_connections()
+        self.routes = {
+            p.name: self._mesh.relayed_peer_lines(at) for at, p in nodes.items()
+        }
         if not pairs:
             shutil.rmtree(self._folder, ignore_errors=True)
             return

@@ -2,7 +2,7 @@
 
 logs = NetworkLogs(DIR, names=[])
 entries = logs.recent(20)
-entries = logs.news()  # Call this repeatedly to follow the logs.
+entries = logs.read_new_entries()  # Call this repeatedly to follow the logs.
 """
 
 import json
@@ -10,9 +10,9 @@ import os
 from pathlib import Path
 from typing import Any
 
-from chandlery.node.networks.layout import NODE_NAME
+from chandlery.node.networks.layout import NODE_NAME_PATTERN
 
-Entry = dict[str, Any]
+LogEntry = dict[str, Any]
 """A node's JSON log line with the added key `node`. Other output has only `message`."""
 READ_BYTES = 4 << 20
 """Maximum number of bytes read from one log at a time."""
@@ -27,20 +27,20 @@ class NetworkLogs:
         """The inode of each node's log, and the offset of its first unread line."""
         self._times: dict[str, str] = {}
 
-    def recent(self, count: int) -> list[Entry]:
+    def recent(self, count: int) -> list[LogEntry]:
         """Return the last `count` entries of each node."""
         entries = [e for name in self._nodes() for e in self._read(name, count)]
-        return _in_order(entries)
+        return _sort_by_time(entries)
 
-    def news(self) -> list[Entry]:
+    def read_new_entries(self) -> list[LogEntry]:
         """Return the entries that were written since the last call."""
-        return _in_order([e for name in self._nodes() for e in self._read(name)])
+        return _sort_by_time([e for name in self._nodes() for e in self._read(name)])
 
     def _nodes(self) -> list[str]:
-        found = (path.name for path in self._directory.glob("node*"))
-        return self._names or sorted(filter(NODE_NAME.match, found))
+        names = (path.name for path in self._directory.glob("node*"))
+        return self._names or sorted(filter(NODE_NAME_PATTERN.match, names))
 
-    def _read(self, name: str, last: int | None = None) -> list[tuple[str, Entry]]:
+    def _read(self, name: str, last: int | None = None) -> list[tuple[str, LogEntry]]:
         """Return a node's new entries, or its `last` entries, each with its time."""
         try:
             file = (self._directory / name / "logs" / "node.log").open("rb")
@@ -64,7 +64,7 @@ class NetworkLogs:
             lines = lines[max(0, len(lines) - last) :]
         return [self._parse(name, line.decode(errors="replace")) for line in lines]
 
-    def _parse(self, name: str, line: str) -> tuple[str, Entry]:
+    def _parse(self, name: str, line: str) -> tuple[str, LogEntry]:
         try:
             entry = json.loads(line)
         except ValueError:
@@ -72,15 +72,15 @@ class NetworkLogs:
         if not (isinstance(entry, dict) and "message" in entry):
             entry = {"message": line}
         # A line without a time, such as part of a traceback, follows the line before.
-        at = self._times[name] = str(entry.get("at", self._times.get(name, "")))
-        return at, {"node": name, **entry}
+        timestamp = self._times[name] = str(entry.get("at", self._times.get(name, "")))
+        return timestamp, {"node": name, **entry}
 
 
-def _in_order(timed: list[tuple[str, Entry]]) -> list[Entry]:
+def _sort_by_time(timed: list[tuple[str, LogEntry]]) -> list[LogEntry]:
     return [entry for _, entry in sorted(timed, key=lambda item: item[0])]
 
 
-def format_entry(entry: Entry) -> str:
+def format_entry(entry: LogEntry) -> str:
     """Return an entry as text in which every line starts with the node's name."""
     time = str(entry.get("at", "")).partition("T")[2]
     head = f"{time} {entry.get('level', '')!s:<7} " if time else ""

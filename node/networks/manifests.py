@@ -19,20 +19,20 @@ from pathlib import Path
 from shlex import quote
 from string import Template
 
-from chandlery.common.installed import PYTHON_MODULE
+from chandlery.common.installed import RUN_MODULE_COMMAND
 from chandlery.node.config import NodeConfig, load_config
 from chandlery.node.networks.layout import NetworkError
 
 METRICS_PORT = 9545
-STOP_S = 60
-SHARED_TMP = "ReadWritePaths=/tmp"
+STOP_TIMEOUT_S = 60
+SHARED_TMP_SETTING = "ReadWritePaths=/tmp"
 """The systemd setting used instead of `PrivateTmp` when the node's files are under
 /tmp, because `PrivateTmp` would hide them.
 """
-STAYS_DOWN = (2, 3)
+NO_RESTART_EXIT_CODES = (2, 3)
 """Exit codes of `chandlery start` for errors that a restart cannot fix."""
 
-SYSTEMD = """\
+SYSTEMD_TEMPLATE = """\
 # $folder/node.service: systemctl enable --now it after
 #   cp FILE /etc/systemd/system/$name.service && systemctl daemon-reload
 [Unit]
@@ -58,7 +58,7 @@ $ports_below_1024
 WantedBy=multi-user.target
 """
 
-COMPOSE = """\
+COMPOSE_TEMPLATE = """\
 # docker compose up --detach
 # The image: `chandlery central manifests single --out image` writes its Dockerfile.
 # Docker restarts the container after any exit. A node that halted for safety waits
@@ -94,7 +94,7 @@ $public_port    healthcheck:
     stop_grace_period: ${stop_s}s
 """
 
-KUBERNETES = """\
+KUBERNETES_TEMPLATE = """\
 # kubectl apply -f FILE, then move the stopped node's folder into its volume, once:
 #   kubectl cp $folder_shell $name-0:/node -c wait
 #   kubectl exec $name-0 -c wait -- mv $copied_shell /node/data
@@ -178,14 +178,14 @@ $public_container_port          startupProbe:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 20Gi}}
 """
-LOW_PORTS_IN_POD = """\
+LOW_PORTS_SYSCTL = """\
         sysctls: [{name: net.ipv4.ip_unprivileged_port_start, value: "0"}]
 """
 """The pod setting that lets an unprivileged process listen on ports below 1024.
 Kubernetes classifies this sysctl as safe. Docker sets it by default, but containerd
 does so only from version 2.0.
 """
-PROBE = (
+LIVENESS_PROBE_SCRIPT = (
     "import urllib.request as r; "
     f"r.urlopen('http://127.0.0.1:{METRICS_PORT}/live', timeout=3)"
 )
@@ -198,10 +198,10 @@ def manifest(directory: Path, form: str) -> str:
     config = load_config(directory, environment={})
     if not (directory / "genesis.json").exists():
         raise NetworkError(f"{directory} belongs to no network yet: it has no genesis")
-    return FORMS[form](directory.resolve(), config)
+    return MANIFEST_RENDERERS[form](directory.resolve(), config)
 
 
-def _common(directory: Path, config: NodeConfig) -> Mapping[str, object]:
+def _template_values(directory: Path, config: NodeConfig) -> Mapping[str, object]:
     status = directory.stat()
     return {
         "name": service_name(directory),
@@ -210,7 +210,7 @@ def _common(directory: Path, config: NodeConfig) -> Mapping[str, object]:
         "p2p_port": config.p2p.port,
         "rpc_port": config.rpc.port,
         "metrics_port": METRICS_PORT,
-        "stop_s": STOP_S,
+        "stop_s": STOP_TIMEOUT_S,
         "uid": status.st_uid,
         "gid": status.st_gid,
     }
@@ -219,8 +219,8 @@ def _common(directory: Path, config: NodeConfig) -> Mapping[str, object]:
 def service_name(directory: Path) -> str:
     """Return the name of a node's service, made of letters, digits and hyphens."""
     name = directory.name.lower()
-    found = "".join(c if c.isascii() and c.isalnum() else "-" for c in name)
-    return f"chandlery-{found.strip('-')[:40] or 'node'}"
+    sanitized = "".join(c if c.isascii() and c.isalnum() else "-" for c in name)
+    return f"chandlery-{sanitized.strip('-')[:40] or 'node'}"
 
 
 def _has_low_port(config: NodeConfig) -> bool:
@@ -228,18 +228,18 @@ def _has_low_port(config: NodeConfig) -> bool:
     return any(0 < port < 1024 for port in ports)
 
 
-def _systemd(directory: Path, config: NodeConfig) -> str:
-    words = (*PYTHON_MODULE, "chandlery", "start", str(directory))
-    is_in_tmp = any(word.startswith(("/tmp/", "/var/tmp/")) for word in words)
+def _systemd_unit(directory: Path, config: NodeConfig) -> str:
+    argv = (*RUN_MODULE_COMMAND, "chandlery", "start", str(directory))
+    is_in_tmp = any(word.startswith(("/tmp/", "/var/tmp/")) for word in argv)
     low = _has_low_port(config)
-    return Template(SYSTEMD).substitute(
-        _common(directory, config),
+    return Template(SYSTEMD_TEMPLATE).substitute(
+        _template_values(directory, config),
         account=_account_settings(directory),
-        command=" ".join(_quoted(word).replace("$", "$$") for word in words),
-        folder_quoted=_quoted(str(directory)),
+        command=" ".join(_quote_for_systemd(word).replace("$", "$$") for word in argv),
+        folder_quoted=_quote_for_systemd(str(directory)),
         folder_plain=str(directory).replace("%", "%%"),
-        temporary=SHARED_TMP if is_in_tmp else "PrivateTmp=yes",
-        stays_down=" ".join(map(str, STAYS_DOWN)),
+        temporary=SHARED_TMP_SETTING if is_in_tmp else "PrivateTmp=yes",
+        stays_down=" ".join(map(str, NO_RESTART_EXIT_CODES)),
         ports_below_1024="AmbientCapabilities=CAP_NET_BIND_SERVICE\n" if low else "",
     )
 
@@ -257,7 +257,7 @@ def _account_settings(directory: Path) -> str:
         return f"User={status.st_uid}\nGroup={status.st_gid}"
 
 
-def _quoted(word: str) -> str:
+def _quote_for_systemd(word: str) -> str:
     """Quote one word for a systemd unit file, and escape `%`, which starts a specifier.
 
     `$` is not escaped here, because systemd expands variables only in command lines.
@@ -267,22 +267,22 @@ def _quoted(word: str) -> str:
     return escaped if is_plain else f'"{escaped}"'
 
 
-def _compose(directory: Path, config: NodeConfig) -> str:
+def _compose_file(directory: Path, config: NodeConfig) -> str:
     port = config.public.port
-    return Template(COMPOSE).substitute(
-        _common(directory, config),
-        folder_json=_interpolated(directory),
+    return Template(COMPOSE_TEMPLATE).substitute(
+        _template_values(directory, config),
+        folder_json=_quote_for_compose(directory),
         certificates="".join(
-            f"      - type: bind\n        source: {_interpolated(folder)}\n"
-            f"        target: {_interpolated(folder)}\n        read_only: true\n"
+            f"      - type: bind\n        source: {_quote_for_compose(folder)}\n"
+            f"        target: {_quote_for_compose(folder)}\n        read_only: true\n"
             for folder in _certificate_folders(directory, config)
         ),
         public_port=f'      - "{port}:{port}"\n' if port else "",
-        probe=PROBE,
+        probe=LIVENESS_PROBE_SCRIPT,
     )
 
 
-def _interpolated(path: Path) -> str:
+def _quote_for_compose(path: Path) -> str:
     """Quote a path for a Compose file and escape $, which starts a variable."""
     return json.dumps(str(path)).replace("$", "$$")
 
@@ -294,24 +294,24 @@ def _certificate_folders(directory: Path, config: NodeConfig) -> list[Path]:
     Let's Encrypt provides these files as symlinks. The result therefore includes the
     folders of both the links and their targets.
     """
-    named = filter(None, (config.public.certificate, config.public.key))
-    files = [directory / name for name in named]
+    tls_files = filter(None, (config.public.certificate, config.public.key))
+    files = [directory / name for name in tls_files]
     folders = {each.parent for file in files for each in (file, file.resolve())}
     return sorted(f for f in folders if not f.is_relative_to(directory))
 
 
-def _kubernetes(directory: Path, config: NodeConfig) -> str:
+def _kubernetes_manifests(directory: Path, config: NodeConfig) -> str:
     if outside := _certificate_folders(directory, config):
         raise NetworkError(
             f"the certificate is in {outside[0]}, but a volume holds the node's folder "
             "alone: copy certificate and key into that, and name them in node.toml"
         )
     port = config.public.port
-    return Template(KUBERNETES).substitute(
-        _common(directory, config),
+    return Template(KUBERNETES_TEMPLATE).substitute(
+        _template_values(directory, config),
         folder_shell=quote(os.fspath(directory)),
         copied_shell=quote(f"/node/{directory.name}"),
-        ports_below_1024=LOW_PORTS_IN_POD if _has_low_port(config) else "",
+        ports_below_1024=LOW_PORTS_SYSCTL if _has_low_port(config) else "",
         public_port=f"    - {{name: public, port: {port}}}\n" if port else "",
         public_container_port=(
             f"            - {{name: public, containerPort: {port}}}\n" if port else ""
@@ -319,8 +319,8 @@ def _kubernetes(directory: Path, config: NodeConfig) -> str:
     )
 
 
-FORMS: Mapping[str, Callable[[Path, NodeConfig], str]] = {
-    "systemd": _systemd,
-    "compose": _compose,
-    "kubernetes": _kubernetes,
+MANIFEST_RENDERERS: Mapping[str, Callable[[Path, NodeConfig], str]] = {
+    "systemd": _systemd_unit,
+    "compose": _compose_file,
+    "kubernetes": _kubernetes_manifests,
 }

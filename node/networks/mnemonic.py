@@ -12,20 +12,20 @@ from chandlery.common.commands import CommandError
 from chandlery.common.ethereum import secp256k1
 from chandlery.node.primitives.secp256k1 import ORDER, PrivateKey
 
-MNEMONIC = "test test test test test test test test test test test junk"
-MNEMONIC_WORDS = (12, 15, 18, 21, 24)
-ACCOUNTS = 10
+DEFAULT_MNEMONIC = "test test test test test test test test test test test junk"
+MNEMONIC_WORD_COUNTS = (12, 15, 18, 21, 24)
+DEFAULT_ACCOUNT_COUNT = 10
 SEED_ROUNDS = 2_048
 HARDENED = 1 << 31
-PATH = (HARDENED + 44, HARDENED + 60, HARDENED, 0)
+DERIVATION_PATH = (HARDENED + 44, HARDENED + 60, HARDENED, 0)
 
 
 @dataclass(frozen=True, slots=True, repr=False)
-class _Node:
+class _ExtendedKey:
     secret: bytes
     chain_code: bytes
 
-    def child(self, index: int) -> "_Node":
+    def child(self, index: int) -> "_ExtendedKey":
         """Derive the child private key at `index` (CKDpriv in BIP-32)."""
         is_hardened = index >= HARDENED
         if is_hardened:
@@ -34,17 +34,19 @@ class _Node:
             data = secp256k1.public_key(self.secret, compressed=True)
         mixed = hmac.digest(self.chain_code, data + index.to_bytes(4, "big"), "sha512")
         number = int.from_bytes(mixed[:32], "big") + int.from_bytes(self.secret, "big")
-        return _Node((number % ORDER).to_bytes(32, "big"), mixed[32:])
+        return _ExtendedKey((number % ORDER).to_bytes(32, "big"), mixed[32:])
 
 
 def derive_accounts(
-    mnemonic: str = MNEMONIC, count: int = ACCOUNTS, path: tuple[int, ...] = PATH
+    mnemonic: str = DEFAULT_MNEMONIC,
+    count: int = DEFAULT_ACCOUNT_COUNT,
+    path: tuple[int, ...] = DERIVATION_PATH,
 ) -> list[PrivateKey]:
     """Return the first `count` keys of a mnemonic, as wallets derive them."""
-    words = unicodedata.normalize("NFKD", mnemonic).encode()
-    seed = hashlib.pbkdf2_hmac("sha512", words, b"mnemonic", SEED_ROUNDS)
+    mnemonic_bytes = unicodedata.normalize("NFKD", mnemonic).encode()
+    seed = hashlib.pbkdf2_hmac("sha512", mnemonic_bytes, b"mnemonic", SEED_ROUNDS)
     master = hmac.digest(b"Bitcoin seed", seed, "sha512")
-    node = _Node(master[:32], master[32:])
+    node = _ExtendedKey(master[:32], master[32:])
     for index in path:
         node = node.child(index)
     return [PrivateKey(node.child(index).secret) for index in range(count)]
@@ -58,16 +60,19 @@ def read_mnemonic(text: str | None, source: str = "--mnemonic") -> str | None:
     secret.
     """
     words = (text or "").split()
-    if len(words) in MNEMONIC_WORDS:
+    if len(words) in MNEMONIC_WORD_COUNTS:
         from eth_account.hdaccount.mnemonic import Mnemonic
         from eth_account.types import Language
 
-        known = Mnemonic(Language.ENGLISH).wordlist
-        strange = [at for at, word in enumerate(words, 1) if word not in known]
+        wordlist = Mnemonic(Language.ENGLISH).wordlist
+        unknown_positions = [
+            at for at, word in enumerate(words, 1) if word not in wordlist
+        ]
         # Report an unknown word only if at least three quarters of the words are in the
         # English word list. Otherwise the mnemonic is probably in another language.
-        if strange and len(strange) <= len(words) // 4:
+        if unknown_positions and len(unknown_positions) <= len(words) // 4:
             raise CommandError(
-                f"{source}: word {strange[0]} is not in the English BIP-39 word list"
+                f"{source}: word {unknown_positions[0]} is not in the English BIP-39 "
+                "word list"
             )
     return " ".join(words) or None

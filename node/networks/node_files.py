@@ -27,11 +27,15 @@ from chandlery.common.documents import decode_text, read_text
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.genesis import Genesis, load_genesis
 from chandlery.node.config import NodeConfig, load_config
-from chandlery.node.networks.layout import NODE_NAME, change_settings, keep_from_git
+from chandlery.node.networks.layout import (
+    NODE_NAME_PATTERN,
+    change_settings,
+    write_gitignore,
+)
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import recover
 from chandlery.node.primitives.types import Address
-from chandlery.node.storage.directory import WRITTEN
+from chandlery.node.storage.directory import WRITABLE_PATHS
 from chandlery.node.storage.keystore import (
     KEY_FILE,
     PASSWORD_FILE,
@@ -41,19 +45,25 @@ from chandlery.node.storage.keystore import (
     write_private,
 )
 from chandlery.node.storage.log_recovery import DISTRUSTED_LOG, SAFETY_LOG
-from chandlery.node.storage.safety_log import SafetyLogCorrupt, scan
+from chandlery.node.storage.safety_log import SafetyLogCorrupt, scan_safety_log
 from chandlery.node.storage.snapshot_file import SnapshotInvalid
 from chandlery.node.storage.system import SYSTEM_FILES
 
 log = logging.getLogger("chandlery")
 
-CONFIG = "node.toml"
-NODE_LISTS = ("invited", "revoked", "known_nodes")
-SETTINGS = (CONFIG, "genesis.json", "shop.json", *NODE_LISTS)
+CONFIG_FILE = "node.toml"
+NODE_LIST_FILES = ("invited", "revoked", "known_nodes")
+SETTINGS_FILES = (CONFIG_FILE, "genesis.json", "shop.json", *NODE_LIST_FILES)
 KEY_FILES = (PASSWORD_FILE, KEY_FILE)
-SECRETS = (*KEY_FILES, "tls/cert.pem", "tls/key.pem", "delivery.pem", "accounts.json")
-NETWORK_SETTINGS = ("../genesis.json", "../shop.json", "../descriptor.json")
-NETWORK_SECRETS = ("../delivery.pem", "../accounts.json")
+SECRET_FILES = (
+    *KEY_FILES,
+    "tls/cert.pem",
+    "tls/key.pem",
+    "delivery.pem",
+    "accounts.json",
+)
+NETWORK_SETTINGS_FILES = ("../genesis.json", "../shop.json", "../descriptor.json")
+NETWORK_SECRET_FILES = ("../delivery.pem", "../accounts.json")
 """Files that the nodes of a local network share, in the network's directory."""
 SIGNING_PREFIX = b"chandlery node files\n"
 OMITTED_TOKEN = "(omitted)"
@@ -80,23 +90,23 @@ def pack_files(config: NodeConfig, keys: bool) -> bytes:
             raise
         log.warning("the snapshot will lack the node's settings: %s", error)
         return b""
-    names = [*SETTINGS, *(SECRETS if keys else ())]
-    if NODE_NAME.match(directory.name):
-        names += [*NETWORK_SETTINGS, *(NETWORK_SECRETS if keys else ())]
+    names = [*SETTINGS_FILES, *(SECRET_FILES if keys else ())]
+    if NODE_NAME_PATTERN.match(directory.name):
+        names += [*NETWORK_SETTINGS_FILES, *(NETWORK_SECRET_FILES if keys else ())]
     if keys:  # A certificate file may contain its private key too.
         names += filter(_is_allowed, (config.public.certificate, config.public.key))
     paths = {name: directory / name for name in names}
     contents = {
         name: path.read_bytes() for name, path in paths.items() if path.is_file()
     }
-    if not keys and CONFIG in contents:
-        contents[CONFIG] = _without_token(contents[CONFIG])
+    if not keys and CONFIG_FILE in contents:
+        contents[CONFIG_FILE] = _without_token(contents[CONFIG_FILE])
     body = rlp.encode([[name.encode(), data] for name, data in contents.items()])
     return rlp.encode([body, key.sign(keccak256(SIGNING_PREFIX + body))])
 
 
 def _without_token(content: bytes) -> bytes:
-    text = decode_text(content, CONFIG)
+    text = decode_text(content, CONFIG_FILE)
     if "token" not in text.lower():
         return content
     settings = tomllib.loads(text)  # This drops comments, which may hold a token too.
@@ -125,10 +135,17 @@ def _is_allowed(name: str) -> bool:
     """Return whether a name is a known file, or could be the public port's certificate
     or key inside the node's directory.
     """
-    if name in (*SETTINGS, *SECRETS, *NETWORK_SETTINGS, *NETWORK_SECRETS):
+    if name in (
+        *SETTINGS_FILES,
+        *SECRET_FILES,
+        *NETWORK_SETTINGS_FILES,
+        *NETWORK_SECRET_FILES,
+    ):
         return True
     path = Path(name)
-    is_inside = not any(part.startswith((".", "/", *WRITTEN)) for part in path.parts)
+    is_inside = not any(
+        part.startswith((".", "/", *WRITABLE_PATHS)) for part in path.parts
+    )
     return (
         is_inside
         and name.isprintable()
@@ -146,21 +163,21 @@ class FilePlan:
 
     def config(self, may_be_new: bool = False) -> NodeConfig:
         """Return the configuration that the node has after `write`."""
-        with self._folder_with(CONFIG) as folder:
+        with self._temp_folder_with(CONFIG_FILE) as folder:
             config = load_config(folder, may_be_new=may_be_new)
         return replace(config, directory=self.directory)
 
     def genesis(self) -> Genesis:
         """Return the genesis that the node has after `write`."""
-        with self._folder_with("genesis.json") as folder:
+        with self._temp_folder_with("genesis.json") as folder:
             return load_genesis(folder)
 
     def write(self) -> None:
         """Write the files. If `join` has created a node.toml in the meantime, its
         addresses and ports override those of the backup.
         """
-        config, addresses = self.directory / CONFIG, dict[str, object]()
-        if CONFIG in self.missing and config.exists():
+        config, addresses = self.directory / CONFIG_FILE, dict[str, object]()
+        if CONFIG_FILE in self.missing and config.exists():
             for section, table in tomllib.loads(read_text(config)).items():
                 addresses |= {f"{section}.{key}": table[key] for key in table}
         # The key comes last, so that a node cannot start with only some of its files.
@@ -168,15 +185,15 @@ class FilePlan:
             _write(self.directory / name, self.missing[name])
             folder = self.directory / Path(name).parent
             if (
-                name in (KEY_FILE, *NETWORK_SECRETS)
+                name in (KEY_FILE, *NETWORK_SECRET_FILES)
                 and not (folder / ".gitignore").exists()
             ):
-                keep_from_git(folder)
+                write_gitignore(folder)
         if addresses:
             change_settings(config, addresses)
 
     @contextmanager
-    def _folder_with(self, name: str) -> Iterator[Path]:
+    def _temp_folder_with(self, name: str) -> Iterator[Path]:
         if name not in self.missing:
             yield self.directory
             return
@@ -201,9 +218,11 @@ def plan_files(backup: NodeFiles, directory: Path) -> FilePlan:
     """Select the files that `chandlery restore` writes. Raises CommandError if the node
     would be left without a key.
     """
-    is_own = owner_of(directory) in (None, backup.owner)
+    is_own = node_address_in(directory) in (None, backup.owner)
     contents = dict(backup.contents) if is_own else {}
-    key, password = (_existing(directory / name) for name in (KEY_FILE, PASSWORD_FILE))
+    key, password = (
+        _read_existing(directory / name) for name in (KEY_FILE, PASSWORD_FILE)
+    )
     if not key and KEY_FILE not in contents:
         raise CommandError(
             f"{directory} has no {KEY_FILE}, and the snapshot lacks this node's key. "
@@ -229,11 +248,13 @@ def plan_files(backup: NodeFiles, directory: Path) -> FilePlan:
 
 def missing_files(contents: Mapping[str, bytes], directory: Path) -> FilePlan:
     """Select those of the given files that the directory lacks."""
-    if not NODE_NAME.match(directory.resolve().name):
+    if not NODE_NAME_PATTERN.match(directory.resolve().name):
         # The node has left its local network, and takes the shop's keys along.
-        shared = {Path(n).name: contents[n] for n in NETWORK_SECRETS if n in contents}
+        shared = {
+            Path(n).name: contents[n] for n in NETWORK_SECRET_FILES if n in contents
+        }
         contents = shared | {n: data for n, data in contents.items() if ".." not in n}
-    present = {name: _existing(directory / name) for name in contents}
+    present = {name: _read_existing(directory / name) for name in contents}
     missing = {name: data for name, data in contents.items() if present[name] is None}
     changed = [
         name for name, data in present.items() if data not in (None, contents[name])
@@ -241,27 +262,29 @@ def missing_files(contents: Mapping[str, bytes], directory: Path) -> FilePlan:
     changes = [f"files from the snapshot: {', '.join(missing)}"] if missing else []
     if changed:
         changes.append(f"kept, but different in the snapshot: {', '.join(changed)}")
-    if (omitted := f'"{OMITTED_TOKEN}"'.encode()) in missing.get(CONFIG, b""):
+    if (omitted := f'"{OMITTED_TOKEN}"'.encode()) in missing.get(CONFIG_FILE, b""):
         token = f'"{secrets.token_urlsafe(24)}"'.encode()
-        missing[CONFIG] = missing[CONFIG].replace(omitted, token)
-        changes.append(f"{CONFIG} gets a new [rpc] token, which its clients need")
+        missing[CONFIG_FILE] = missing[CONFIG_FILE].replace(omitted, token)
+        changes.append(f"{CONFIG_FILE} gets a new [rpc] token, which its clients need")
     return FilePlan(directory, missing, changes)
 
 
-def owner_of(directory: Path) -> Address | None:
+def node_address_in(directory: Path) -> Address | None:
     """Return the node's address from its key, or else from its safety log."""
-    if _existing(directory / KEY_FILE):
+    if _read_existing(directory / KEY_FILE):
         return node_address(directory)
     for name in (SAFETY_LOG, DISTRUSTED_LOG):
         with suppress(SafetyLogCorrupt):
-            return scan(_existing(directory / name) or b"", name).binding.validator
+            return scan_safety_log(
+                _read_existing(directory / name) or b"", name
+            ).binding.validator
     return None
 
 
-def _existing(path: Path) -> bytes | None:
+def _read_existing(path: Path) -> bytes | None:
     """Return a file's content, or None if the file is lost. An empty file is lost too,
     unless it is a list of nodes, which the operator may have emptied.
     """
     path = path.resolve()  # The path may lead through a lost directory to its parent.
     content = path.read_bytes() if path.exists() else None
-    return content if content or path.name in NODE_LISTS else None
+    return content if content or path.name in NODE_LIST_FILES else None

@@ -14,19 +14,19 @@ from chandlery.node.chain.genesis import (
     GenesisAccount,
     load_genesis,
 )
-from chandlery.node.chain.hardforks import ForkAt
+from chandlery.node.chain.hardforks import ForkActivation
 from chandlery.node.config import SourcedValues, build_config, load_config
 from chandlery.node.networks.layout import (
     FOLLOWER,
     MAX_NODES,
     MAX_PORT,
-    REMOVED,
+    REMOVED_FOLDER,
+    LocalNode,
     NetworkError,
     NetworkPlan,
-    NodePlace,
+    first_readable_node,
     node_number,
     read_network,
-    whole_one,
 )
 from chandlery.node.networks.mnemonic import derive_accounts
 from chandlery.node.networks.settings import ALL_NODES, GivenSettings, NetworkSettings
@@ -46,7 +46,7 @@ CONSENSUS_OPTIONS = (
 def plan_network(settings: GivenSettings, defaults: NetworkPlan) -> NetworkPlan:
     """Return `defaults` with the given settings applied. Raises NetworkError."""
     values = settings.values
-    plan = replace(defaults, **_given(values, PLAN_OPTIONS))
+    plan = replace(defaults, **_given_values(values, PLAN_OPTIONS))
     _check_size(plan, settings)
     _check_names(settings, plan.names)
     if values.mnemonic is not None:
@@ -58,28 +58,30 @@ def plan_network(settings: GivenSettings, defaults: NetworkPlan) -> NetworkPlan:
         alloc=values.alloc or {},
         balances=values.fund or {},
         node_settings={
-            name: {key: value for key, (value, _) in _of_node(settings, name).items()}
+            name: {
+                key: value for key, (value, _) in _node_settings(settings, name).items()
+            }
             for name in plan.names
         },
     )
 
 
-def _given(values: NetworkSettings, names: Sequence[str]) -> dict[str, Any]:
+def _given_values(values: NetworkSettings, names: Sequence[str]) -> dict[str, Any]:
     return {name: v for name in names if (v := getattr(values, name)) is not None}
 
 
 def apply_consensus(values: NetworkSettings, base: ConsensusConfig) -> ConsensusConfig:
     """Return `base` with the given consensus settings applied."""
-    changes = _given(values, CONSENSUS_OPTIONS)
+    changes = _given_values(values, CONSENSUS_OPTIONS)
     if values.block_time is not None:
         ms = round(values.block_time * 1000)
         changes |= {"min_block_interval_ms": ms, "empty_block_period_ms": ms}
     if values.hardfork is not None:
-        changes["fork_schedule"] = (ForkAt(0, values.hardfork),)
+        changes["fork_schedule"] = (ForkActivation(0, values.hardfork),)
     return replace(base, **changes)
 
 
-def _of_node(settings: GivenSettings, name: str) -> SourcedValues:
+def _node_settings(settings: GivenSettings, name: str) -> SourcedValues:
     """Return what the settings put into one node's node.toml."""
     values, source = settings
     nodes = values.nodes or {}
@@ -103,10 +105,10 @@ def _check_size(plan: NetworkPlan, settings: GivenSettings) -> None:
             raise NetworkError(
                 f"{source(key)} must be between 0 and {last}, not {port}"
             )
-    apart = abs(plan.rpc_port - plan.p2p_port)
-    if plan.rpc_port and plan.p2p_port and apart < count:
+    port_gap = abs(plan.rpc_port - plan.p2p_port)
+    if plan.rpc_port and plan.p2p_port and port_gap < count:
         raise NetworkError(
-            f"{source('rpc_port')} and {source('p2p_port')} are only {apart} apart, "
+            f"{source('rpc_port')} and {source('p2p_port')} are only {port_gap} apart, "
             f"but {count} nodes need that many consecutive ports from each"
         )
 
@@ -125,16 +127,16 @@ def check_matches(directory: Path, settings: GivenSettings) -> None:
     values, source = settings
     if values == NetworkSettings(fund={}, alloc={}, nodes={}):
         return
-    places = read_network(directory)
-    genesis = load_genesis(whole_one(places).directory)
-    removed = sorted((directory / REMOVED).glob("node*"))
-    _check_names(settings, [p.name for p in places] + [path.name for path in removed])
+    nodes = read_network(directory)
+    genesis = load_genesis(first_readable_node(nodes).directory)
+    removed = sorted((directory / REMOVED_FOLDER).glob("node*"))
+    _check_names(settings, [p.name for p in nodes] + [path.name for path in removed])
     conflicts = (
-        *_size_conflicts(values, genesis, places, removed),
+        *_size_conflicts(values, genesis, nodes, removed),
         *_chain_conflicts(values, genesis),
         *_account_conflicts(values, directory),
         *_state_conflicts(values, genesis),
-        *_listener_conflicts(settings, places),
+        *_listener_conflicts(settings, nodes),
     )
     for key, actual in conflicts:
         advice = "use a new directory"
@@ -146,13 +148,13 @@ def check_matches(directory: Path, settings: GivenSettings) -> None:
             f"the network in {directory} was created with another {source(key)} "
             f"({actual}), which cannot be changed here: leave it out, or {advice}"
         )
-    for place in places:
+    for node in nodes:
         # A node that was added later has its settings from the other nodes.
-        is_described = place.address in genesis.alloc or place.name in (
+        is_described = node.address in genesis.alloc or node.name in (
             values.nodes or ()
         )
-        if is_described and not place.fault:
-            _check_node(place, _of_node(settings, place.name))
+        if is_described and not node.fault:
+            _check_node(node, _node_settings(settings, node.name))
 
 
 Conflicts = Iterator[tuple[str, object]]
@@ -160,7 +162,7 @@ Conflicts = Iterator[tuple[str, object]]
 
 
 def _differences(values: NetworkSettings, actual: Mapping[str, object]) -> Conflicts:
-    for key, value in _given(values, list(actual)).items():
+    for key, value in _given_values(values, list(actual)).items():
         if value != actual[key]:
             yield key, actual[key]
 
@@ -168,22 +170,25 @@ def _differences(values: NetworkSettings, actual: Mapping[str, object]) -> Confl
 def _size_conflicts(
     values: NetworkSettings,
     genesis: Genesis,
-    places: Sequence[NodePlace],
+    existing_nodes: Sequence[LocalNode],
     removed: Sequence[Path],
 ) -> Conflicts:
     """Accept the initial size as well as the current one, so that the command that
     created a network still starts it after nodes were added or removed.
     """
-    followers = sum(place.role == FOLLOWER for place in places)
+    followers = sum(place.role == FOLLOWER for place in existing_nodes)
     if values.validators not in (
         None,
         len(genesis.validators),
-        len(places) - followers,
+        len(existing_nodes) - followers,
     ):
         yield "validators", len(genesis.validators)
     if values.followers not in (None, followers):
         # Only the nodes that a network began with have a balance in its genesis.
-        nodes = {*(place.address for place in places), *map(node_address, removed)}
+        nodes = {
+            *(place.address for place in existing_nodes),
+            *map(node_address, removed),
+        }
         initial = (nodes & genesis.alloc.keys()) - set(genesis.validators.addresses)
         yield from _differences(values, {"followers": len(initial)})
 
@@ -215,27 +220,30 @@ def _account_conflicts(values: NetworkSettings, directory: Path) -> Conflicts:
 
 def _state_conflicts(values: NetworkSettings, genesis: Genesis) -> Conflicts:
     balances = values.fund or {}
-    for at, wei in balances.items():
-        if (actual := genesis.alloc.get(at, GenesisAccount()).balance) != wei:
-            yield "fund", f"{hex_data(at)} began with {actual} wei"
-    for at, account in (values.alloc or {}).items():
-        expected = replace(account, balance=balances.get(at, account.balance))
-        if genesis.alloc.get(at, GenesisAccount()) != expected:
-            yield "alloc", f"the account {hex_data(at)} differs"
+    for address, wei in balances.items():
+        if (actual := genesis.alloc.get(address, GenesisAccount()).balance) != wei:
+            yield "fund", f"{hex_data(address)} began with {actual} wei"
+    for address, account in (values.alloc or {}).items():
+        expected = replace(account, balance=balances.get(address, account.balance))
+        if genesis.alloc.get(address, GenesisAccount()) != expected:
+            yield "alloc", f"the account {hex_data(address)} differs"
 
 
 def _listener_conflicts(
-    settings: GivenSettings, places: Sequence[NodePlace]
+    settings: GivenSettings, nodes: Sequence[LocalNode]
 ) -> Conflicts:
-    first = whole_one(places)
+    first = first_readable_node(nodes)
     config = load_config(first.directory, environment={})
-    offset, own = node_number(first.name) - 1, _of_node(settings, first.name)
+    offset, node_settings = (
+        node_number(first.name) - 1,
+        _node_settings(settings, first.name),
+    )
     for key, node_key, actual in (
         ("host", "rpc.host", config.rpc.host),
         ("rpc_port", "rpc.port", config.rpc.port - offset),
         ("p2p_port", "p2p.port", config.p2p.port - offset),
     ):
-        if node_key not in own and getattr(settings.values, key) not in (
+        if node_key not in node_settings and getattr(settings.values, key) not in (
             None,
             0,
             actual,
@@ -243,13 +251,15 @@ def _listener_conflicts(
             yield key, actual
 
 
-def _check_node(place: NodePlace, values: SourcedValues) -> None:
-    wanted = build_config(place.directory, values)
-    actual = load_config(place.directory, environment={})
+def _check_node(node: LocalNode, values: SourcedValues) -> None:
+    expected_config = build_config(node.directory, values)
+    actual = load_config(node.directory, environment={})
     for key, (value, source) in values.items():
         is_free_port = key in ("rpc.port", "p2p.port") and value == 0
-        if not is_free_port and attrgetter(key)(wanted) != attrgetter(key)(actual):
+        if not is_free_port and attrgetter(key)(expected_config) != attrgetter(key)(
+            actual
+        ):
             raise NetworkError(
-                f"{place.name} was created with another {source}: leave it out, or "
-                f"change {key} in {place.directory / 'node.toml'}"
+                f"{node.name} was created with another {source}: leave it out, or "
+                f"change {key} in {node.directory / 'node.toml'}"
             )

@@ -10,7 +10,7 @@ from itertools import permutations
 
 from chandlery.common.ports import LOOPBACK
 from chandlery.common.relay import TcpRelay
-from chandlery.node.networks.layout import NodePlace
+from chandlery.node.networks.layout import LocalNode
 from chandlery.node.transport.settings import parse_peer
 
 
@@ -33,29 +33,29 @@ class Link(TcpRelay):
     @property
     def is_cut(self) -> bool:
         """Whether the link is blocking all traffic."""
-        return self.forth.weather.cut
+        return self.upstream.conditions.cut
 
     @property
     def delay_s(self) -> float:
         """The added delay in each direction, in seconds."""
-        return self.forth.weather.delay_s
+        return self.upstream.conditions.delay_s
 
     @delay_s.setter
     def delay_s(self, delay_s: float) -> None:
-        for way in (self.forth, self.back):
-            way.weather = replace(way.weather, delay_s=delay_s)
+        for way in (self.upstream, self.downstream):
+            way.conditions = replace(way.conditions, delay_s=delay_s)
 
     def cut(self) -> None:
         """Stop all traffic."""
-        for way in (self.forth, self.back):
-            way.weather = replace(way.weather, cut=True)
+        for direction in (self.upstream, self.downstream):
+            direction.conditions = replace(direction.conditions, cut=True)
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """Restore a cut link, closing its old connections."""
         if self.is_cut:
-            self.drop()
-            for way in (self.forth, self.back):
-                way.weather = replace(way.weather, cut=False)
+            self.abort_connections()
+            for direction in (self.upstream, self.downstream):
+                direction.conditions = replace(direction.conditions, cut=False)
 
 
 class RelayMesh:
@@ -63,18 +63,18 @@ class RelayMesh:
 
     def __init__(self) -> None:
         self.links: dict[tuple[int, int], Link] = {}
-        self._places: Mapping[int, NodePlace] = {}
+        self._nodes: Mapping[int, LocalNode] = {}
 
     async def connect(
         self,
-        places: Mapping[int, NodePlace],
+        places: Mapping[int, LocalNode],
         only: Iterable[tuple[int, int]] | None = None,
     ) -> None:
         """Open the missing relays between these nodes, or `only` between the given
         pairs of a dialler and a target, and close all others.
         """
         pairs = list(permutations(places, 2) if only is None else only)
-        self._places = places
+        self._nodes = places
         for pair in self.links.keys() - pairs:
             await self.links.pop(pair).close()
         for dialler, target in pairs:
@@ -88,10 +88,10 @@ class RelayMesh:
         """Close all relays and their connections."""
         await self.connect({})
 
-    def peers_of(self, node: int) -> list[str]:
+    def relayed_peer_lines(self, node: int) -> list[str]:
         """Return the peer lines with which a node dials the others through relays."""
         return [
-            f"0x{self._places[link.target].address.hex()}@{LOOPBACK}:{link.port}"
+            f"0x{self._nodes[link.target].address.hex()}@{LOOPBACK}:{link.port}"
             for link in self.links.values()
             if link.dialler == node
         ]
@@ -101,13 +101,13 @@ class RelayMesh:
         side = {node: at for at, group in enumerate(groups) for node in group}
         for link in self.links.values():
             if side.get(link.dialler) == side.get(link.target):
-                link.mend()
+                link.heal()
             else:
                 link.cut()
 
     def delay(self, seconds: float, nodes: Iterable[int] | None = None) -> None:
         """Set a one-way delay on all links of `nodes` (default: all)."""
-        chosen = set(self._places if nodes is None else nodes)
+        selected = set(self._nodes if nodes is None else nodes)
         for pair, link in self.links.items():
-            if chosen.intersection(pair):
+            if selected.intersection(pair):
                 link.delay_s = seconds

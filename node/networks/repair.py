@@ -1,7 +1,8 @@
 """Repairs a local network's directory: lost files, lost nodes and port conflicts.
 
-    for sentence in (*mend(directory), *lost_nodes(directory)): print(sentence)
-    take_free_ports(directory, "rpc")
+    for sentence in (*repair_network(directory), *lost_node_messages(directory)):
+        print(sentence)
+    reassign_busy_ports(directory, "rpc")
 
 A lost genesis.json is copied from another node. A lost node.toml is rebuilt from
 the others' settings and the network's descriptor.json. Keys, safety logs and blocks
@@ -17,17 +18,17 @@ from shlex import quote
 from typing import Any
 
 from chandlery.common.documents import read_toml
-from chandlery.common.endpoints import place_of
-from chandlery.common.ports import free_ports, is_taken
+from chandlery.common.endpoints import format_host_port
+from chandlery.common.ports import free_ports, is_port_in_use
 from chandlery.common.processes.children import ControlError
-from chandlery.common.processes.control import CONTROL_SOCKET, call_control
+from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
 from chandlery.node.chain.genesis import Genesis, GenesisError, load_genesis
 from chandlery.node.config import ConfigError, NodeConfig, load_config
 from chandlery.node.networks.layout import (
-    NODE_NAME,
-    NodePlace,
+    NODE_NAME_PATTERN,
+    LocalNode,
     change_settings,
-    described_places,
+    nodes_from_descriptor,
     read_network,
     write_descriptor,
     write_settings,
@@ -36,21 +37,23 @@ from chandlery.node.networks.roster import common_settings
 from chandlery.node.storage.keystore import node_address
 
 
-def mend(directory: Path) -> list[str]:
+def repair_network(directory: Path) -> list[str]:
     """Restore the lost files of a stopped network, and return a message per repair."""
-    nodes = sorted(path for path in directory.iterdir() if NODE_NAME.match(path.name))
+    nodes = sorted(
+        path for path in directory.iterdir() if NODE_NAME_PATTERN.match(path.name)
+    )
     return [*_repair_genesis([directory, *nodes]), *_repair_settings(directory, nodes)]
 
 
-def lost_nodes(directory: Path) -> list[str]:
+def lost_node_messages(directory: Path) -> list[str]:
     """Return a message with recovery steps for each node whose folder is missing."""
-    where = quote(str(directory))
+    quoted_dir = quote(str(directory))
     return [
         f"{name} (0x{place.address.hex()}) has no folder any more: `chandlery restore "
-        f"{where}/{name} BACKUP` brings it back from a snapshot with keys, and "
-        f"`chandlery join {where} --dir {where}/{name} --key KEY_FILE` from the "
-        "others' blocks; without its key leave out --key, and vote the new one in"
-        for name, place in described_places(directory).items()
+        f"{quoted_dir}/{name} BACKUP` brings it back from a snapshot with keys, and "
+        f"`chandlery join {quoted_dir} --dir {quoted_dir}/{name} --key KEY_FILE` from "
+        "the others' blocks; without its key leave out --key, and vote the new one in"
+        for name, place in nodes_from_descriptor(directory).items()
         if not place.directory.exists()
     ]
 
@@ -63,53 +66,58 @@ def with_continuations(genesis: Genesis, directory: Path, network: Path) -> Gene
     copies = [genesis]
     nodes = filter(_is_node, network.iterdir()) if network.is_dir() else ()
     for node in (directory, *nodes):
-        with suppress(GenesisError):  # The node is new, or `mend` repairs its copy.
+        with suppress(
+            GenesisError
+        ):  # The node is new, or `repair_network` repairs its copy.
             copies.append(load_genesis(node))
-    same = [copy for copy in copies if copy.digest == genesis.digest]
-    return max(same, key=lambda copy: len(copy.continued))
+    same_chain = [copy for copy in copies if copy.digest == genesis.digest]
+    return max(same_chain, key=lambda copy: len(copy.continued))
 
 
 def _repair_genesis(folders: list[Path]) -> list[str]:
-    found: dict[Path, bytes] = {}
+    digests: dict[Path, bytes] = {}
     for folder in folders:
         try:
-            found[folder] = load_genesis(folder).digest
+            digests[folder] = load_genesis(folder).digest
         except GenesisError:
             continue
-    lost = [folder for folder in folders if folder not in found]
-    if not found or not lost:
+    lost = [folder for folder in folders if folder not in digests]
+    if not digests or not lost:
         return []
-    ((usual, _),) = Counter(found.values()).most_common(1)
-    whole = max(
-        (folder for folder, digest in found.items() if digest == usual),
+    ((majority_digest, _),) = Counter(digests.values()).most_common(1)
+    source_folder = max(
+        (folder for folder, digest in digests.items() if digest == majority_digest),
         key=lambda folder: len(load_genesis(folder).continued),
     )
-    text = (whole / "genesis.json").read_bytes()
+    text = (source_folder / "genesis.json").read_bytes()
     for folder in lost:
         (folder / "genesis.json").write_bytes(text)
     return [
-        f"{folder / 'genesis.json'} was damaged, and is copied from {whole.name}"
+        f"{folder / 'genesis.json'} was damaged, and is copied from "
+        f"{source_folder.name}"
         for folder in lost
     ]
 
 
 def _repair_settings(directory: Path, nodes: list[Path]) -> list[str]:
-    configs = {node: _settings(node) for node in nodes}
-    whole = [config for config in configs.values() if config and config.p2p.peers]
-    said = []
+    configs = {node: _read_node_settings(node) for node in nodes}
+    intact_configs = [
+        config for config in configs.values() if config and config.p2p.peers
+    ]
+    messages = []
     for node, config in configs.items():
-        described = described_places(directory).get(node.name)
-        if config or not (whole and described):
+        described = nodes_from_descriptor(directory).get(node.name)
+        if config or not (intact_configs and described):
             continue
-        write_settings(node, _settings_like(whole, described))
-        said.append(
+        write_settings(node, _settings_from_peers(intact_configs, described))
+        messages.append(
             f"{node / 'node.toml'} was damaged, and was rebuilt from the settings of "
             "the other nodes: reapply any changes of your own"
         )
-    return said
+    return messages
 
 
-def _settings(node: Path) -> NodeConfig | None:
+def _read_node_settings(node: Path) -> NodeConfig | None:
     """Return a node's settings, or None if its node.toml is unreadable or cut short."""
     try:
         config = load_config(node, environment={})
@@ -119,26 +127,26 @@ def _settings(node: Path) -> NodeConfig | None:
     return config if "peers" in read_toml(node / "node.toml").get("p2p", {}) else None
 
 
-def _settings_like(others: list[NodeConfig], own: NodePlace) -> dict[str, Any]:
+def _settings_from_peers(others: list[NodeConfig], node: LocalNode) -> dict[str, Any]:
     """Return the settings for a node's lost node.toml.
 
-    The argument `own` supplies the node's ports. The peers and the remaining settings
+    The argument `node` supplies the node's ports. The peers and the remaining settings
     are derived from `others`, the configurations of the network's other nodes.
     """
     other = others[0]
-    place = place_of(other.p2p.host, other.p2p.port)
-    there = f"0x{node_address(other.directory).hex()}@{place}"
-    mine = f"0x{own.address.hex()}@"
-    peers = [peer for peer in other.p2p.peers if not peer.startswith(mine)]
+    host_port = format_host_port(other.p2p.host, other.p2p.port)
+    peer_entry = f"0x{node_address(other.directory).hex()}@{host_port}"
+    own_prefix = f"0x{node.address.hex()}@"
+    peers = [peer for peer in other.p2p.peers if not peer.startswith(own_prefix)]
     common = common_settings(others)
     # A guess about pruning would delete the history of a node that kept it.
-    kept = {k: v for k, v in common.items() if not k.startswith("storage.")}
-    return kept | {
+    inherited = {k: v for k, v in common.items() if not k.startswith("storage.")}
+    return inherited | {
         "p2p.host": other.p2p.host,
-        "p2p.port": int(own.p2p_address.rpartition(":")[2]),
-        "p2p.peers": [there, *peers],
+        "p2p.port": int(node.p2p_address.rpartition(":")[2]),
+        "p2p.peers": [peer_entry, *peers],
         "rpc.host": other.rpc.host,
-        "rpc.port": int(own.rpc_url.rpartition(":")[2]),
+        "rpc.port": int(node.rpc_url.rpartition(":")[2]),
         "metrics.port": 0,
     }
 
@@ -154,7 +162,7 @@ class NodeAddresses:
     rpc_port: int
 
 
-def place_in(network: Path, directory: Path) -> NodeAddresses | None:
+def addresses_for_new_node(network: Path, directory: Path) -> NodeAddresses | None:
     """Return the peers and ports for a node that joins a local network.
 
     `network` is the network's directory, and `directory` is the new node's directory.
@@ -167,13 +175,13 @@ def place_in(network: Path, directory: Path) -> NodeAddresses | None:
         return None
     others = [p for p in read_network(network) if p.directory != directory]
     peers = tuple(f"0x{place.address.hex()}@{place.p2p_address}" for place in others)
-    lost = described_places(network).get(directory.name)
+    lost = nodes_from_descriptor(network).get(directory.name)
     if lost is None or directory.parent.resolve() != network.resolve():
         return NodeAddresses(peers, "127.0.0.1:0", 0)
     return NodeAddresses(peers, lost.p2p_address, int(lost.rpc_url.rpartition(":")[2]))
 
 
-def start_in(network: Path, directory: Path) -> bool:
+def register_and_start(network: Path, directory: Path) -> bool:
     """Add the node in `directory` to the network's descriptor.json, and ask the
     network's supervisor process to start the node.
 
@@ -182,17 +190,17 @@ def start_in(network: Path, directory: Path) -> bool:
     """
     write_descriptor(network, read_network(network), load_genesis(directory))
     try:
-        call_control(network / CONTROL_SOCKET, "restart", component=directory.name)
+        call_control(network / CONTROL_SOCKET_FILE, "restart", component=directory.name)
     except ControlError:
         return False
     return True
 
 
 def _is_node(path: Path) -> bool:
-    return bool(NODE_NAME.match(path.name))
+    return bool(NODE_NAME_PATTERN.match(path.name))
 
 
-def take_free_ports(directory: Path, section: str) -> None:
+def reassign_busy_ports(directory: Path, section: str) -> None:
     """Move each node to a free port if its configured port is in use. `section` selects
     the port: "rpc", "p2p" or "metrics". Raises NetworkError.
     """
@@ -201,25 +209,27 @@ def take_free_ports(directory: Path, section: str) -> None:
     for node in nodes:
         settings = getattr(load_config(node, environment={}), section)
         host, port = settings.host, settings.port
-        if not is_taken(host, port):
+        if not is_port_in_use(host, port):
             continue
         (new,) = free_ports(1, host)
         change_settings(node / "node.toml", {f"{section}.port": new})
         before = "@" if section == "p2p" else "//"
-        moved[f'{before}{place_of(host, port)}"'] = f'{before}{place_of(host, new)}"'
+        moved[f'{before}{format_host_port(host, port)}"'] = (
+            f'{before}{format_host_port(host, new)}"'
+        )
     if not moved:
         return
     for node in nodes:
         if section == "p2p":
-            _rewrite(node / "node.toml", moved)
+            _rewrite_addresses(node / "node.toml", moved)
         # shop.json lists the nodes' JSON-RPC URLs for the storefront, so update it as
         # well.
         elif (node / "shop.json").exists():
-            _rewrite(node / "shop.json", moved)
+            _rewrite_addresses(node / "shop.json", moved)
     write_descriptor(directory, read_network(directory), load_genesis(nodes[0]))
 
 
-def _rewrite(path: Path, moved: dict[str, str]) -> None:
+def _rewrite_addresses(path: Path, moved: dict[str, str]) -> None:
     """Replace each old node address in a file with its new address from `moved`."""
     text = path.read_text(encoding="utf-8")
     for before, after in moved.items():

@@ -13,26 +13,26 @@ from shlex import quote
 from typing import Any
 
 from chandlery.common.documents import read_json, write_file, write_json
-from chandlery.common.jsonrpc import RpcAnswerError, call
+from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.common.node_urls import configured_url
-from chandlery.common.ports import free_ports, is_taken
+from chandlery.common.ports import free_ports, is_port_in_use
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import SECTIONS, NodeConfig, load_config
 from chandlery.node.networks.layout import (
     FOLLOWER,
-    JOINING,
+    JOINING_FILE,
     MAX_NODES,
     MAX_PORT,
-    NODE_NAME,
-    REMOVED,
+    NODE_NAME_PATTERN,
+    REMOVED_FOLDER,
     VALIDATOR,
+    LocalNode,
     NetworkError,
-    NodePlace,
-    described_places,
+    first_readable_node,
     node_number,
+    nodes_from_descriptor,
     read_network,
     read_node,
-    whole_one,
     with_settings,
     write_descriptor,
     write_node,
@@ -41,52 +41,59 @@ from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import hex_data
 from chandlery.node.transport.settings import Invitations
 
-STAGING = ".adding"
+STAGING_FOLDER = ".adding"
 """The subdirectory in which a new node is built, so that it appears whole."""
-LISTENERS = ("p2p", "rpc", "metrics")
-NOT_SHARED = ("p2p.peers", "p2p.address", "p2p.routes", "public.")
+LISTENER_SECTIONS = ("p2p", "rpc", "metrics")
+PER_NODE_SETTINGS = ("p2p.peers", "p2p.address", "p2p.routes", "public.")
 
 
-def known_nodes(directory: Path) -> list[NodePlace]:
+def known_nodes(directory: Path) -> list[LocalNode]:
     """Return a network's nodes in order, including those whose directory is lost."""
-    places = described_places(directory) | {p.name: p for p in read_network(directory)}
-    return [places[name] for name in sorted(places, key=node_number)]
+    nodes = nodes_from_descriptor(directory) | {
+        p.name: p for p in read_network(directory)
+    }
+    return [nodes[name] for name in sorted(nodes, key=node_number)]
 
 
-def unfinished(directory: Path) -> dict[str, str]:
+def unfinished_additions(directory: Path) -> dict[str, str]:
     """Return the intended role of each node whose addition has not finished."""
     return {
         path.parent.name: FOLLOWER if path.read_text() == FOLLOWER else VALIDATOR
-        for path in sorted(directory.glob(f"node*/{JOINING}"))
+        for path in sorted(directory.glob(f"node*/{JOINING_FILE}"))
     }
 
 
 def name_to_add(directory: Path, name: str | None, role: str) -> str:
     """Return the node that `network add` is about. Raises NetworkError."""
-    where, places = quote(str(directory)), known_nodes(directory)
-    used = [place.name for place in places]
+    quoted_dir, nodes = quote(str(directory)), known_nodes(directory)
+    used = [place.name for place in nodes]
     removed = [
-        p.name for p in (directory / REMOVED).glob("*") if NODE_NAME.match(p.name)
+        p.name
+        for p in (directory / REMOVED_FOLDER).glob("*")
+        if NODE_NAME_PATTERN.match(p.name)
     ]
     if name is None:
-        for other, intended in unfinished(directory).items():
+        for other, intended in unfinished_additions(directory).items():
             if intended == role:
                 return other
             flag = " --follower" if intended == FOLLOWER else ""
             raise NetworkError(
                 f"adding {other} as a {intended} was interrupted; finish it with "
-                f"`chandlery network add {where}{flag}`, or undo it with `chandlery "
-                f"network remove {where} {other}`"
+                f"`chandlery network add {quoted_dir}{flag}`, or undo it with "
+                f"`chandlery network remove {quoted_dir} {other}`"
             )
         name = f"node{max(map(node_number, used + removed)) + 1}"
-    if not NODE_NAME.match(name) or name != f"node{node_number(name) % 1_000 or 1}":
+    if (
+        not NODE_NAME_PATTERN.match(name)
+        or name != f"node{node_number(name) % 1_000 or 1}"
+    ):
         raise NetworkError("a node's name must be one of node1 to node999")
     if name in removed:
         raise NetworkError(f"{name} was removed; leave the name out to add a new node")
     if name in used and not (directory / name).exists():
         raise NetworkError(
-            f"{name} has lost its directory; `chandlery network remove {where} {name}` "
-            "removes the node"
+            f"{name} has lost its directory; `chandlery network remove {quoted_dir} "
+            f"{name}` removes the node"
         )
     if name not in used and len(used) >= MAX_NODES:
         raise NetworkError(f"a local network has at most {MAX_NODES} nodes")
@@ -94,11 +101,11 @@ def name_to_add(directory: Path, name: str | None, role: str) -> str:
 
 
 def create_node(
-    source: NodePlace, name: str, role: str, say: Callable[[str], None]
-) -> NodePlace:
+    source: LocalNode, name: str, role: str, say: Callable[[str], None]
+) -> LocalNode:
     """Create the directory of a new node beside the running node `source`."""
     directory = source.directory.parent
-    staging, others = directory / STAGING, _readable(directory)
+    staging, others = directory / STAGING_FOLDER, _readable_nodes(directory)
     shutil.rmtree(staging, ignore_errors=True)
     staging.mkdir()
     try:
@@ -115,19 +122,19 @@ def create_node(
             _copy_state(source, node)
         if (shop := source.directory / "shop.json").exists():
             shutil.copyfile(shop, node / shop.name)
-        (node / JOINING).write_text(role)
+        (node / JOINING_FILE).write_text(role)
         node.rename(directory / name)
     finally:
         shutil.rmtree(staging)
     return replace(read_node(directory / name), role=FOLLOWER)
 
 
-def _readable(directory: Path) -> list[NodePlace]:
+def _readable_nodes(directory: Path) -> list[LocalNode]:
     return [place for place in read_network(directory) if not place.fault]
 
 
-def _config(place: NodePlace) -> NodeConfig:
-    return load_config(place.directory, environment={})
+def _config(node: LocalNode) -> NodeConfig:
+    return load_config(node.directory, environment={})
 
 
 def common_settings(configs: Collection[NodeConfig]) -> dict[str, Any]:
@@ -144,38 +151,38 @@ def common_settings(configs: Collection[NodeConfig]) -> dict[str, Any]:
     settings = {
         key: value
         for (key, value), count in counts.items()
-        if 2 * count > len(configs) and not key.startswith(NOT_SHARED)
+        if 2 * count > len(configs) and not key.startswith(PER_NODE_SETTINGS)
     }
     if 2 * sum(bool(config.rpc.token) for config in configs) >= len(configs):
         settings.setdefault("rpc.token", secrets.token_hex(16))
     return settings
 
 
-def _new_settings(others: Sequence[NodePlace], name: str) -> dict[str, Any]:
+def _new_settings(others: Sequence[LocalNode], name: str) -> dict[str, Any]:
     """Return the settings that most nodes have, with ports of the new node's own."""
     configs = {node_number(place.name): _config(place) for place in others}
     settings = common_settings(configs.values())
-    taken = {
+    used_ports = {
         getattr(config, section).port
         for config in configs.values()
-        for section in (*LISTENERS, "public")
+        for section in (*LISTENER_SECTIONS, "public")
     }
-    for section in LISTENERS:
+    for section in LISTENER_SECTIONS:
         host = settings.get(f"{section}.host", SECTIONS[section]().host)
         # Consecutive ports are continued, so that node5 listens after node4.
-        firsts = {getattr(c, section).port - at for at, c in configs.items()}
-        port = min(firsts) + node_number(name)
-        is_next = len(firsts) == 1 and 1_024 <= port <= MAX_PORT
-        if not is_next or port in taken or is_taken(host, port):
+        base_ports = {getattr(c, section).port - at for at, c in configs.items()}
+        port = min(base_ports) + node_number(name)
+        is_next = len(base_ports) == 1 and 1_024 <= port <= MAX_PORT
+        if not is_next or port in used_ports or is_port_in_use(host, port):
             # A node that is down has left its ports free, so they are skipped.
-            while (port := free_ports(1, host)[0]) in taken:
+            while (port := free_ports(1, host)[0]) in used_ports:
                 pass
         settings[f"{section}.port"] = port
-        taken.add(port)
+        used_ports.add(port)
     return settings
 
 
-def _lacks_history(source: NodePlace) -> bool:
+def _lacks_history(source: LocalNode) -> bool:
     """Return whether a new node may be unable to get every block from this node."""
     url = configured_url(source.directory)
     if not int(call(url, "eth_blockNumber"), 16):
@@ -183,12 +190,12 @@ def _lacks_history(source: NodePlace) -> bool:
     try:
         # Pruning keeps block 1 itself, but a query for its logs is refused.
         call(url, "eth_getLogs", {"fromBlock": "0x1", "toBlock": "0x1"})
-    except RpcAnswerError:
+    except RpcResponseError:
         return True
     return _config(source).storage.keep_blocks > 0
 
 
-def _copy_state(source: NodePlace, node: Path) -> None:
+def _copy_state(source: LocalNode, node: Path) -> None:
     from chandlery.node.app.restore import staged_snapshot
     from chandlery.node.app.snapshot import take_snapshot
 
@@ -201,38 +208,38 @@ def _copy_state(source: NodePlace, node: Path) -> None:
         staged.install(distrust_log=False)
 
 
-def introduce(directory: Path, new: NodePlace) -> None:
+def add_to_peer_lists(directory: Path, new: LocalNode) -> None:
     """Make every other node admit a node, and dial it after a restart."""
-    for place in _readable(directory):
-        if place.name != new.name:
-            Invitations(place.directory).allow(new.address)
-            _set_peer(place, new, is_listed=True)
+    for node in _readable_nodes(directory):
+        if node.name != new.name:
+            Invitations(node.directory).allow(new.address)
+            _set_peer(node, new, is_listed=True)
 
 
-def retire(directory: Path, old: NodePlace) -> None:
+def retire_node(directory: Path, old: LocalNode) -> None:
     """Make the other nodes forget a stopped node, and move its directory away."""
-    for place in _readable(directory):
-        if place.name != old.name:
-            Invitations(place.directory).revoke(old.address)
-            _set_peer(place, old, is_listed=False)
+    for node in _readable_nodes(directory):
+        if node.name != old.name:
+            Invitations(node.directory).revoke(old.address)
+            _set_peer(node, old, is_listed=False)
     if old.directory.exists():
-        (directory / REMOVED).mkdir(exist_ok=True)
-        old.directory.rename(directory / REMOVED / old.name)
+        (directory / REMOVED_FOLDER).mkdir(exist_ok=True)
+        old.directory.rename(directory / REMOVED_FOLDER / old.name)
 
 
-def _set_peer(place: NodePlace, peer: NodePlace, is_listed: bool) -> None:
-    before, start = _config(place).p2p.peers, f"{hex_data(peer.address)}@"
+def _set_peer(node: LocalNode, peer: LocalNode, is_listed: bool) -> None:
+    before, start = _config(node).p2p.peers, f"{hex_data(peer.address)}@"
     others = [line for line in before if not line.lower().startswith(start)]
     if (len(others) < len(before)) != is_listed:
         peers = [*others, peer.line] if is_listed else others
-        path = (place.directory / "node.toml").resolve()
+        path = (node.directory / "node.toml").resolve()
         # Replacing the file keeps it whole after an interruption or on a full disk.
         text = with_settings(path, {"p2p.peers": peers})
         write_file(path, text, path.stat().st_mode & 0o777)
 
 
-def publish(
-    directory: Path, places: Sequence[NodePlace], validators: Collection[str]
+def publish_roster(
+    directory: Path, places: Sequence[LocalNode], validators: Collection[str]
 ) -> None:
     """List the nodes in descriptor.json and in the storefront's shop.json files.
     `validators` holds the addresses that the chain has as validators.
@@ -242,18 +249,18 @@ def publish(
         for p in sorted(places, key=lambda place: node_number(place.name))
     ]
     names = [place.name for place in places]
-    removed = [path.name for path in (directory / REMOVED).glob("node*")]
-    gone = {*described_places(directory), *removed} - set(names)
+    removed = [path.name for path in (directory / REMOVED_FOLDER).glob("node*")]
+    absent = {*nodes_from_descriptor(directory), *removed} - set(names)
     for path in (*directory.glob("shop.json"), *directory.glob("node*/shop.json")):
         shop = read_json(path)
         if isinstance(shop, dict) and shop.get("nodes"):
-            rows = [row for row in shop["nodes"] if row.get("name") not in gone]
-            listed = {row.get("name") for row in rows}
+            rows = [row for row in shop["nodes"] if row.get("name") not in absent]
+            listed_names = {row.get("name") for row in rows}
             rows += [
                 {"name": p.name, "url": p.rpc_url, "address": hex_data(p.address)}
                 for p in places
-                if p.name not in listed
+                if p.name not in listed_names
             ]
             write_json(path, shop | {"nodes": rows}, 0o644)
-    genesis = load_genesis(whole_one(read_network(directory)).directory)
+    genesis = load_genesis(first_readable_node(read_network(directory)).directory)
     write_descriptor(directory, places, genesis)

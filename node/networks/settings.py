@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
 from chandlery.common.documents import read_toml
-from chandlery.common.settings import OneOf, Within
+from chandlery.common.settings import NumberRange, OneOf
 from chandlery.node.chain.genesis import GenesisAccount
-from chandlery.node.chain.hardforks import FORKS
+from chandlery.node.chain.hardforks import NETWORK_FORKS
 from chandlery.node.config import (
     ConfigError,
     ConfigFields,
@@ -30,17 +30,23 @@ from chandlery.node.config import (
     flatten_sections,
 )
 from chandlery.node.networks.alloc import read_alloc
-from chandlery.node.networks.layout import DEMO_BALANCE_WEI, MAX_NODES, NODE_NAME
+from chandlery.node.networks.layout import (
+    DEMO_BALANCE_WEI,
+    MAX_NODES,
+    NODE_NAME_PATTERN,
+)
 from chandlery.node.networks.mnemonic import read_mnemonic
 from chandlery.node.primitives.keccak import parse_address
 from chandlery.node.primitives.types import Address, hex_data
 
-ACCOUNTS_MAX = 100_000
+MAX_ACCOUNTS = 100_000
 ALL_NODES = "all"
-DECIMALS = {"ether": 18, "eth": 18, "gwei": 9, "wei": 0}
+UNIT_DECIMALS = {"ether": 18, "eth": 18, "gwei": 9, "wei": 0}
 MAX_PLAIN_DIGITS = 15
 """An amount with more digits and no unit is probably meant in wei, so it is refused."""
-_AMOUNT = re.compile(r"([0-9]{1,78})(?:\.([0-9]{1,78}))? *(ether|eth|gwei|wei)?")
+_AMOUNT_PATTERN = re.compile(
+    r"([0-9]{1,78})(?:\.([0-9]{1,78}))? *(ether|eth|gwei|wei)?"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,11 +59,11 @@ class NetworkSettings:
     gives the default. The pytest fixture always uses free loopback ports.
     """
 
-    validators: Annotated[int, Within(1, MAX_NODES)] | None = None
+    validators: Annotated[int, NumberRange(1, MAX_NODES)] | None = None
     """Number of validators."""
-    followers: Annotated[int, Within(0, MAX_NODES - 1)] | None = None
+    followers: Annotated[int, NumberRange(0, MAX_NODES - 1)] | None = None
     """Number of nodes that do not vote. They are numbered after the validators."""
-    chain_id: Annotated[int, Within(1, 2**53 - 1)] | None = None
+    chain_id: Annotated[int, NumberRange(1, 2**53 - 1)] | None = None
     """The EIP-155 chain id."""
     host: Host | None = None
     """The address on which the nodes listen."""
@@ -65,7 +71,7 @@ class NetworkSettings:
     """The JSON-RPC port of node1; 0 selects free ports."""
     p2p_port: Port | None = None
     """The peer port of node1; 0 selects free ports."""
-    accounts: Annotated[int, Within(0, ACCOUNTS_MAX)] | None = None
+    accounts: Annotated[int, NumberRange(0, MAX_ACCOUNTS)] | None = None
     """Number of funded accounts in `accounts.json`."""
     mnemonic: Secret | None = field(default=None, repr=False)
     """The BIP-39 mnemonic from which those accounts are derived."""
@@ -78,14 +84,14 @@ class NetworkSettings:
     accounts become the initial state. Its chain id, validators and system contracts are
     not used.
     """
-    block_time: Annotated[float, Within(0.2, 3_600)] | None = None
+    block_time: Annotated[float, NumberRange(0.2, 3_600)] | None = None
     """Seconds from one block to the proposal of the next, with or without transactions.
     """
-    hardfork: Annotated[str, OneOf(*FORKS)] | None = None
+    hardfork: Annotated[str, OneOf(*NETWORK_FORKS)] | None = None
     """The EVM rules from block 0."""
-    gas_limit: Annotated[int, Within(21_000, 2**63 - 1)] | None = None
+    gas_limit: Annotated[int, NumberRange(21_000, 2**63 - 1)] | None = None
     """The block gas limit."""
-    round_timeout_ms: Annotated[int, Within(1, 24 * 3_600_000)] | None = None
+    round_timeout_ms: Annotated[int, NumberRange(1, 24 * 3_600_000)] | None = None
     """The timeout of the first consensus round."""
     zero_base_fee: bool | None = None
     """Whether transactions are free."""
@@ -117,46 +123,56 @@ def read_settings(
     Raises ConfigError, CommandError or Unreadable.
     """
     stored = {} if path is None else read_toml(path)
-    given = {key: value for key, value in overrides.items() if value is not None}
+    set_overrides = {
+        key: value for key, value in overrides.items() if value is not None
+    }
 
     def source(key: str) -> str:
-        return f"{key} in {path}" if key in stored and key not in given else spell(key)
+        return (
+            f"{key} in {path}"
+            if key in stored and key not in set_overrides
+            else spell(key)
+        )
 
-    table = stored | given
+    table = stored | set_overrides
     for key in ("hardfork", "executor"):
         if isinstance(table.get(key), str):
             table[key] = table[key].strip().lower()
     sources = {key: source(key) for key in table}
-    raw = ConfigFields(table, str(path or "settings"), sources).record(NetworkSettings)
-    folder = Path() if path is None or "alloc" in given else path.parent
+    raw = ConfigFields(table, str(path or "settings"), sources).read_dataclass(
+        NetworkSettings
+    )
+    folder = Path() if path is None or "alloc" in set_overrides else path.parent
     values = replace(
         raw,
-        mnemonic=_mnemonic(raw.mnemonic, source("mnemonic")),
+        mnemonic=_parse_mnemonic(raw.mnemonic, source("mnemonic")),
         fund=read_balances(stored.get("fund", ()), f"fund in {path}")
-        | read_balances(given.get("fund", ()), spell("fund")),
-        alloc=_alloc(table.get("alloc"), folder, source("alloc")),
-        nodes=_nodes(table.get("nodes", {}), source("nodes")),
+        | read_balances(set_overrides.get("fund", ()), spell("fund")),
+        alloc=_load_alloc(table.get("alloc"), folder, source("alloc")),
+        nodes=_parse_node_tables(table.get("nodes", {}), source("nodes")),
     )
     return GivenSettings(values, source)
 
 
-def _mnemonic(text: str | None, source: str) -> str | None:
+def _parse_mnemonic(text: str | None, source: str) -> str | None:
     if text is None:
         return None
     from eth_account.hdaccount import seed_from_mnemonic  # This import is slow.
     from eth_utils.exceptions import ValidationError
 
-    words = read_mnemonic(text.lower(), source) or ""
+    phrase = read_mnemonic(text.lower(), source) or ""
     try:
-        seed_from_mnemonic(words, "")
+        seed_from_mnemonic(phrase, "")
     except ValidationError:
         raise ConfigError(
             f"{source}: not a BIP-39 mnemonic; check the number and order of the words"
         ) from None
-    return words
+    return phrase
 
 
-def _alloc(name: object, folder: Path, source: str) -> dict[Address, GenesisAccount]:
+def _load_alloc(
+    name: object, folder: Path, source: str
+) -> dict[Address, GenesisAccount]:
     if name is None:
         return {}
     if not isinstance(name, str | os.PathLike):
@@ -172,11 +188,11 @@ def read_balances(entries: object, source: str) -> dict[Address, int]:
     `ADDRESS[=AMOUNT]`. Raises ConfigError.
     """
     balances: dict[Address, int] = {}
-    for number, (text, amount) in enumerate(_pairs(entries, source), 1):
+    for number, (text, amount) in enumerate(_balance_pairs(entries, source), 1):
         # Text that is much longer than an address may be a private key.
         key = text if len(text) <= 50 else f"entry {number}"
         try:
-            address, wei = parse_address(text), _wei(amount)
+            address, wei = parse_address(text), _parse_wei(amount)
         except ValueError as error:
             raise ConfigError(f"{source}: {key}: {error}") from None
         if balances.setdefault(address, wei) != wei:
@@ -184,7 +200,7 @@ def read_balances(entries: object, source: str) -> dict[Address, int]:
     return balances
 
 
-def _pairs(entries: object, source: str) -> Iterable[tuple[str, object]]:
+def _balance_pairs(entries: object, source: str) -> Iterable[tuple[str, object]]:
     if isinstance(entries, Mapping):
         return [(str(key), amount) for key, amount in entries.items()]
     if isinstance(entries, list | tuple) and all(isinstance(e, str) for e in entries):
@@ -194,38 +210,39 @@ def _pairs(entries: object, source: str) -> Iterable[tuple[str, object]]:
     raise ConfigError(f"{source}: a table of amounts by address is needed")
 
 
-def _wei(amount: object) -> int:
+def _parse_wei(amount: object) -> int:
     text = f"{Decimal(repr(amount)):f}" if isinstance(amount, float) else str(amount)
     text = " ".join(text.lower().replace("_", "").split())
     if re.fullmatch("0x[0-9a-f]{1,64}", text):
         return int(text, 16)
-    if not (match := _AMOUNT.fullmatch(text)):
+    if not (match := _AMOUNT_PATTERN.fullmatch(text)):
         raise ValueError('an amount is needed, such as 1.5 (ether) or "100 wei"')
-    whole, fraction, unit = match[1], (match[2] or "").rstrip("0"), match[3]
-    if unit is None and len(whole) > MAX_PLAIN_DIGITS:
+    integer_part, fraction, unit = match[1], (match[2] or "").rstrip("0"), match[3]
+    if unit is None and len(integer_part) > MAX_PLAIN_DIGITS:
         raise ValueError(
             'a number is in ether; for wei, write a string such as "1 wei"'
         )
-    decimals = DECIMALS[unit or "ether"]
-    wei = int(whole + fraction.ljust(decimals, "0"))
+    decimals = UNIT_DECIMALS[unit or "ether"]
+    wei = int(integer_part + fraction.ljust(decimals, "0"))
     if len(fraction) > decimals or wei >= 2**256:
         raise ValueError("the amount must be a whole number of wei below 2^256")
     return wei
 
 
-def _nodes(tables: object, source: str) -> dict[str, SourcedValues]:
+def _parse_node_tables(tables: object, source: str) -> dict[str, SourcedValues]:
     if not isinstance(tables, dict):
         raise ConfigError(f"{source}: tables such as [nodes.node2.rpc] are needed")
     nodes = {}
     for name, table in tables.items():
-        where = f"{source}: {name[:40]}"
+        label = f"{source}: {name[:40]}"
         if not (
-            isinstance(table, dict) and (name == ALL_NODES or NODE_NAME.match(name))
+            isinstance(table, dict)
+            and (name == ALL_NODES or NODE_NAME_PATTERN.match(name))
         ):
-            raise ConfigError(f"{where}: write [nodes.all.rpc] or [nodes.node2.rpc]")
-        nodes[name] = flatten_sections(table, where)
+            raise ConfigError(f"{label}: write [nodes.all.rpc] or [nodes.node2.rpc]")
+        nodes[name] = flatten_sections(table, label)
         for key in nodes[name].keys() & {"p2p.peers", "p2p.routes", "p2p.tls"}:
-            raise ConfigError(f"{where}: {key} is set by the network for all its nodes")
+            raise ConfigError(f"{label}: {key} is set by the network for all its nodes")
     for values in nodes.values():
         build_config(Path(), nodes.get(ALL_NODES, {}) | values)
         if "rpc.token" in values:

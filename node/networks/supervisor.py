@@ -4,7 +4,7 @@
     stop_background(DIR)
 
 A node that crashes is restarted. A node that was killed, or that refused to start,
-stays down. `RestartCrashed` implements and explains this policy.
+stays down. `RestartOnCrash` implements and explains this policy.
 """
 
 import asyncio
@@ -19,31 +19,31 @@ from pathlib import Path
 from shlex import quote
 from typing import Any
 
-from chandlery.common.installed import PYTHON_MODULE
-from chandlery.common.jsonrpc import NoAnswer, call
-from chandlery.common.log_files import reopen_on_hangup
-from chandlery.common.ports import is_taken
+from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.jsonrpc import NoResponseError, call
+from chandlery.common.log_files import reopen_on_sighup
+from chandlery.common.ports import is_port_in_use
 from chandlery.common.processes.children import (
     Command,
     ControlError,
-    Processes,
+    ProcessManager,
     StartError,
 )
-from chandlery.common.processes.component import Component, Program, RunState
-from chandlery.common.processes.control import CONTROL_SOCKET, call_control
-from chandlery.common.processes.meter import Meter, is_alive
+from chandlery.common.processes.component import Component, RunState, SimpleServer
+from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
+from chandlery.common.processes.meter import ResourceMeter, is_alive
 from chandlery.common.processes.supervisor import (
     ComponentSupervisor,
-    RestartCrashed,
-    Say,
+    LogCallback,
+    RestartOnCrash,
 )
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.validators import quorum
 from chandlery.node.networks.layout import (
     VALIDATOR,
+    LocalNode,
     NetworkError,
-    NodePlace,
-    described_places,
+    nodes_from_descriptor,
     read_network,
 )
 from chandlery.node.networks.link_faults import FaultRelays, LinkFaults
@@ -68,154 +68,163 @@ class ManagedProcess(Component):
             log=log_path,
             orphan_signal=signal.SIGTERM,  # SIGTERM lets the node close its files.
         )
-        super().__init__(name, role, [Program(name, node)])
+        super().__init__(name, role, [SimpleServer(name, node)])
 
 
 class Supervisor(ComponentSupervisor):
     """Runs the nodes until `stop` is called or a shutdown is requested."""
 
-    unknown = "no component '{name}'; there are: {known}"
+    unknown_component_message = "no component '{name}'; there are: {known}"
 
     def __init__(
-        self, directory: Path, processes: Sequence[Component], say: Say
+        self, directory: Path, processes: Sequence[Component], say: LogCallback
     ) -> None:
-        meter = Meter(str(directory.absolute()))
-        super().__init__(Processes(meter.on_death), meter, RestartCrashed(), say)
+        meter = ResourceMeter(str(directory.absolute()))
+        super().__init__(
+            ProcessManager(meter.on_process_exit), meter, RestartOnCrash(), say
+        )
         for process in processes:
-            self.adopt(process)
-        self._socket = directory / CONTROL_SOCKET
+            self.register(process)
+        self._socket = directory / CONTROL_SOCKET_FILE
 
     async def run(self, ready: Callable[[], None], keep_alive: bool = False) -> None:
         """Start all nodes, call `ready`, and serve the control socket until shutdown.
         Then stop all nodes.
         """
-        self.policy = RestartCrashed(killed_too=keep_alive)
+        self.policy = RestartOnCrash(killed_too=keep_alive)
         stopped = await self.supervise(self._socket, ready)
-        self.say(f"stopped: {', '.join(stopped) or 'nothing was running'}")
+        self.log_line(f"stopped: {', '.join(stopped) or 'nothing was running'}")
 
     async def start(self) -> None:
         """Start all nodes concurrently. If one exits early, the others keep running."""
         with suppress(StartError):
             await super().start()
 
-    async def handle(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
+    async def handle_request(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
         """Handle one request from the control socket."""
-        if op in {"kill", "pause", "resume"} and self.named(request).pid is None:
+        if (
+            op in {"kill", "pause", "resume"}
+            and self.find_component(request).pid is None
+        ):
             name = request["component"]
             raise ControlError(f"{name} is not running; restart it first")
-        return await super().handle(op, request)
+        return await super().handle_request(op, request)
 
     def describe(self, component: Component) -> dict[str, Any]:
         """Return a component's row for the control socket's `list` operation."""
         row = super().describe(component)
         return row if row["pid"] is None else {**row, "exit": None}
 
-    def told_of_start(self, component: Component, took_s: float) -> str:
+    def start_message(self, component: Component, took_s: float) -> str:
         return f"{component.name}: started, pid {component.pid}"
 
-    def told_of_death(self, component: Component, after_s: float | None) -> str:
+    def exit_message(self, component: Component, after_s: float | None) -> str:
         name = component.name
-        then = (
+        consequence = (
             f"stays down; see logs/ of {name}, start it with the control op `restart`"
             if after_s is None
             else f"again in {after_s:g} s"
         )
-        return f"{name}: ended ({component.exit}), {then}"
+        return f"{name}: ended ({component.exit_description}), {consequence}"
 
 
 class NetworkSupervisor(Supervisor):
     """A supervisor that also adds and removes nodes, and injects faults into links."""
 
-    changes = ("add", "remove", "partition", "delay", "heal")
-    operations = (*Supervisor.operations, *changes)
+    change_operations = ("add", "remove", "partition", "delay", "heal")
+    operations = (*Supervisor.operations, *change_operations)
 
-    def __init__(self, directory: Path, places: Sequence[NodePlace], say: Say) -> None:
+    def __init__(
+        self, directory: Path, places: Sequence[LocalNode], say: LogCallback
+    ) -> None:
         self._directory = directory
-        self._places = {place.name: place for place in places}
+        self._nodes = {place.name: place for place in places}
         self._faults = LinkFaults()
         self._relays = FaultRelays(directory)
-        self._changing = asyncio.Lock()
-        super().__init__(directory, [self._process(place) for place in places], say)
+        self._change_lock = asyncio.Lock()
+        super().__init__(directory, [self._process_for(place) for place in places], say)
 
-    def _process(self, place: NodePlace) -> ManagedProcess:
+    def _process_for(self, node: LocalNode) -> ManagedProcess:
         return ManagedProcess(
-            name=place.name,
-            role=place.role,
-            command=[*PYTHON_MODULE, "chandlery", "start", str(place.directory)],
-            log_path=place.directory / "logs" / "node.log",
+            name=node.name,
+            role=node.role,
+            command=[*RUN_MODULE_COMMAND, "chandlery", "start", str(node.directory)],
+            log_path=node.directory / "logs" / "node.log",
             environment={
                 "PYTHONUNBUFFERED": "1",
-                "CHANDLERY_P2P_ROUTES": str(self._relays.path_for(place.name)),
+                "CHANDLERY_P2P_ROUTES": str(self._relays.path_for(node.name)),
             },
         )
 
     async def start(self) -> None:
         """Delete the routes that a killed supervisor has left, and start all nodes."""
-        await self._apply(LinkFaults())
+        await self._apply_faults(LinkFaults())
         await super().start()
 
     async def _stop_all(self) -> list[str]:
-        async with self._changing:
+        async with self._change_lock:
             stopped = await super()._stop_all()
-            await self._apply(LinkFaults())
+            await self._apply_faults(LinkFaults())
         return stopped
 
-    async def handle(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
+    async def handle_request(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
         """Handle one request from the control socket."""
         if op == "list":
             self._read_roles()
-            return await super().handle(op, request) | {
+            return await super().handle_request(op, request) | {
                 "faults": self._faults.as_json()
             }
-        if op not in self.changes:
-            return await super().handle(op, request)
-        async with self._changing:
-            if self._told_to_stop.is_set():
+        if op not in self.change_operations:
+            return await super().handle_request(op, request)
+        async with self._change_lock:
+            if self._stop_requested.is_set():
                 raise ControlError("the network is stopping")
-            await self._change(op, request)
+            await self._handle_change(op, request)
             return {"faults": self._faults.as_json(), "routes": self._relays.routes}
 
     def _read_roles(self) -> None:
         """Take the roles from descriptor.json, which `network add` keeps current."""
         if any(c.role != VALIDATOR for c in self.components.values()):
-            for name, place in described_places(self._directory).items():
+            for name, node in nodes_from_descriptor(self._directory).items():
                 if name in self.components:
-                    self.components[name].role = place.role
+                    self.components[name].role = node.role
 
-    async def _change(self, op: str, request: dict[str, Any]) -> None:
-        faults, names = self._faults, list(self._places)
+    async def _handle_change(self, op: str, request: dict[str, Any]) -> None:
+        faults, names = self._faults, list(self._nodes)
         match op:
             case "partition" | "delay" | "heal":
-                await self._apply(faults.after(op, request, names))
+                await self._apply_faults(faults.apply_request(op, request, names))
             case "add":
                 await self._add(request["component"], request["beside"])
-            case "remove" if (name := request["component"]) in self._places:
-                await self.discard(name)
-                del self._places[name]
-                await self._apply(faults.without_node(name))
-                self.say(f"{name}: removed")
+            case "remove" if (name := request["component"]) in self._nodes:
+                await self.stop_and_remove(name)
+                del self._nodes[name]
+                await self._apply_faults(faults.without_node(name))
+                self.log_line(f"{name}: removed")
 
-    async def _add(self, name: str, beside: str) -> None:
-        """Run a node of the network's directory, on the side of the node `beside`."""
-        if name not in self._places:
-            places = {place.name: place for place in read_network(self._directory)}
-            self._places[name] = places[name]
-            self.adopt(self._process(places[name]))
-        await self._apply(self._faults.with_node(name, beside))
+    async def _add(self, name: str, source_name: str) -> None:
+        """Run a node of the network's directory, on the side of the node
+        `source_name`.
+        """
+        if name not in self._nodes:
+            nodes = {place.name: place for place in read_network(self._directory)}
+            self._nodes[name] = nodes[name]
+            self.register(self._process_for(nodes[name]))
+        await self._apply_faults(self._faults.with_node(name, source_name))
         if self.components[name].state in (RunState.STOPPED, RunState.DEAD):
-            self._forget_restart(name)
-            await self._start_one(self.components[name])
+            self._cancel_restart(name)
+            await self._start_component(self.components[name])
 
-    async def _apply(self, faults: LinkFaults) -> None:
+    async def _apply_faults(self, faults: LinkFaults) -> None:
         """Put faults into force. After an error, the earlier ones stay in force."""
-        places = list(self._places.values())
+        nodes = list(self._nodes.values())
         try:
-            await self._relays.apply(faults, places)
+            await self._relays.apply(faults, nodes)
         except OSError:
-            await self._relays.apply(self._faults, places)
+            await self._relays.apply(self._faults, nodes)
             raise
         if faults != self._faults:
-            self.say("; ".join(faults.sentences()) or "no partition or delay")
+            self.log_line("; ".join(faults.describe()) or "no partition or delay")
         self._faults = faults
 
 
@@ -223,12 +232,12 @@ def active_faults(directory: Path) -> LinkFaults:
     """Return the faults in a running network's links. Raises ControlError if no
     supervisor runs, or if it is too old to change its network.
     """
-    answer = call_control(directory / CONTROL_SOCKET, "list", sampled=False)
+    answer = call_control(directory / CONTROL_SOCKET_FILE, "list", sampled=False)
     if "faults" not in answer:
-        where = quote(str(directory))
+        quoted_dir = quote(str(directory))
         raise ControlError(
             f"an earlier release runs this network; restart it with `chandlery network "
-            f"down {where}` and `chandlery network up {where}`"
+            f"down {quoted_dir}` and `chandlery network up {quoted_dir}`"
         )
     return LinkFaults(**answer["faults"])
 
@@ -240,23 +249,26 @@ LOG_TAIL_LINES = 12
 
 
 def run_foreground(
-    directory: Path, places: Sequence[NodePlace], keep_alive: bool
+    directory: Path, places: Sequence[LocalNode], keep_alive: bool
 ) -> None:
     """Run and supervise the nodes as child processes, until SIGINT or SIGTERM."""
-    reopen_on_hangup()
-    supervisor = NetworkSupervisor(directory, places, _say)
+    reopen_on_sighup()
+    supervisor = NetworkSupervisor(directory, places, _print_line)
 
     def ready() -> None:
-        for place in places:
-            _say(f"{place.name}: JSON-RPC at {place.rpc_url}")
-        where = quote(str(directory))
-        _say(f"Ctrl-C stops all; `chandlery network status {where}` shows their state")
+        for node in places:
+            _print_line(f"{node.name}: JSON-RPC at {node.rpc_url}")
+        quoted_dir = quote(str(directory))
+        _print_line(
+            f"Ctrl-C stops all; `chandlery network status {quoted_dir}` shows their "
+            "state"
+        )
 
     asyncio.run(supervisor.run(ready, keep_alive))
 
 
 def start_background(
-    directory: Path, places: Sequence[NodePlace], keep_alive: bool
+    directory: Path, places: Sequence[LocalNode], keep_alive: bool
 ) -> list[str]:
     """Start a background supervisor and wait until the nodes answer JSON-RPC.
 
@@ -269,7 +281,7 @@ def start_background(
             f"`chandlery network down {quote(str(directory))}`"
         )
     _raise_if_a_port_is_taken(directory, places)
-    command = [*PYTHON_MODULE, "chandlery", "network", "up", str(directory)]
+    command = [*RUN_MODULE_COMMAND, "chandlery", "network", "up", str(directory)]
     command += ["--foreground"] + (["--keep-alive"] if keep_alive else [])
     log_path = directory / "supervisor.log"
     with log_path.open("ab") as log:
@@ -281,7 +293,7 @@ def start_background(
             start_new_session=True,
         )
     try:
-        missing = _wait_until_answering(directory, places, supervisor)
+        missing = _wait_until_responding(directory, places, supervisor)
     except BaseException:
         supervisor.terminate()
         supervisor.wait(STOP_TIMEOUT_S)
@@ -296,7 +308,7 @@ def stop_background(directory: Path) -> list[str]:
     """Stop all nodes and their supervisor, and wait until they have exited. Return the
     names of the nodes that were running. Raises ControlError.
     """
-    socket = directory / CONTROL_SOCKET
+    socket = directory / CONTROL_SOCKET_FILE
     rows = call_control(socket, "list")["components"]
     running = [row["name"] for row in rows if row["pid"] is not None]
     # Supervisors of earlier releases do not return a pid.
@@ -317,44 +329,44 @@ def stop_background(directory: Path) -> list[str]:
 def is_running(directory: Path) -> bool:
     """Return whether a supervisor responds on the directory's control socket."""
     try:
-        call_control(directory / CONTROL_SOCKET, "list")
+        call_control(directory / CONTROL_SOCKET_FILE, "list")
     except ControlError:
         return False
     return True
 
 
-def _raise_if_a_port_is_taken(directory: Path, places: Sequence[NodePlace]) -> None:
+def _raise_if_a_port_is_taken(directory: Path, nodes: Sequence[LocalNode]) -> None:
     """Raise NetworkError if a node's JSON-RPC port is already in use.
 
     Without this check, another program could answer on that port, and the node would
     wrongly appear to have started.
     """
-    for place in places:
-        host, _, port = place.rpc_url.removeprefix("http://").rpartition(":")
-        if is_taken(host.strip("[]"), int(port)):
+    for node in nodes:
+        host, _, port = node.rpc_url.removeprefix("http://").rpartition(":")
+        if is_port_in_use(host.strip("[]"), int(port)):
             raise NetworkError(
-                f"{place.name}: something listens at {place.rpc_url} already: end it, "
+                f"{node.name}: something listens at {node.rpc_url} already: end it, "
                 "or take free ports with `chandlery network up "
                 f"{quote(str(directory))} --rpc-port 0 --p2p-port 0`"
             )
 
 
-def _wait_until_answering(
-    directory: Path, places: Sequence[NodePlace], supervisor: "subprocess.Popen[bytes]"
+def _wait_until_responding(
+    directory: Path, nodes: Sequence[LocalNode], supervisor: "subprocess.Popen[bytes]"
 ) -> list[str]:
     deadline = time.monotonic() + START_TIMEOUT_S
-    waiting, refused = list(places), dict[str, str]()
-    validators = {place.name for place in places if place.role == VALIDATOR}
+    waiting, refused = list(nodes), dict[str, str]()
+    validators = {place.name for place in nodes if place.role == VALIDATOR}
     while waiting:
-        waiting = [place for place in waiting if not _answers(place.rpc_url)]
+        waiting = [place for place in waiting if not _is_responding(place.rpc_url)]
         if supervisor.poll() is not None:
-            tail = _tail(directory / "supervisor.log")
+            tail = _log_tail(directory / "supervisor.log")
             raise NetworkError(f"the supervisor ended:\n{tail}")
-        refused |= _refusals(directory, waiting)
+        refused |= _startup_errors(directory, waiting)
         if time.monotonic() > deadline:
-            for place in waiting:
-                tail = _tail(place.directory / "logs" / "node.log")
-                refused.setdefault(place.name, f"{place.name} does not answer:\n{tail}")
+            for node in waiting:
+                tail = _log_tail(node.directory / "logs" / "node.log")
+                refused.setdefault(node.name, f"{node.name} does not answer:\n{tail}")
         if refused and len(validators - refused.keys()) < quorum(len(validators)):
             raise NetworkError("\n".join(refused.values()))
         waiting = [place for place in waiting if place.name not in refused]
@@ -362,26 +374,26 @@ def _wait_until_answering(
     return list(refused.values())
 
 
-def _refusals(directory: Path, waiting: Sequence[NodePlace]) -> dict[str, str]:
+def _startup_errors(directory: Path, waiting: Sequence[LocalNode]) -> dict[str, str]:
     """Return the logged error message of each node that exited during startup, by node
     name. Only the nodes in `waiting` are checked.
     """
     try:
-        rows = call_control(directory / CONTROL_SOCKET, "list")["components"]
+        rows = call_control(directory / CONTROL_SOCKET_FILE, "list")["components"]
     except ControlError:
         return {}  # The supervisor is not listening yet.
-    ended = {row["name"] for row in rows if row["state"] == "dead"}
+    dead_names = {row["name"] for row in rows if row["state"] == "dead"}
     return {
         place.name: f"{place.name}: {exit_reason(place.directory / 'logs/node.log')}"
         for place in waiting
-        if place.name in ended
+        if place.name in dead_names
     }
 
 
-def _answers(url: str) -> bool:
+def _is_responding(url: str) -> bool:
     try:
         call(url, "eth_chainId", timeout_s=1)
-    except NoAnswer as error:
+    except NoResponseError as error:
         # HTTP 401 means that the node is up and requires its RPC token.
         return error.status == HTTPStatus.UNAUTHORIZED
     return True
@@ -389,7 +401,7 @@ def _answers(url: str) -> bool:
 
 def exit_reason(path: Path) -> str:
     """Return the error with which a node exited, or else the tail of its log."""
-    tail = _tail(path)
+    tail = _log_tail(path)
     try:
         last = json.loads(tail.rpartition("\n")[2])
         if last["level"] == "error" and "traceback" not in last:
@@ -399,7 +411,7 @@ def exit_reason(path: Path) -> str:
     return f"it ended:\n{tail}"
 
 
-def _tail(path: Path) -> str:
+def _log_tail(path: Path) -> str:
     try:
         lines = path.read_text(errors="replace").splitlines()
     except OSError:
@@ -407,5 +419,5 @@ def _tail(path: Path) -> str:
     return "\n".join(lines[-LOG_TAIL_LINES:])
 
 
-def _say(line: str) -> None:
+def _print_line(line: str) -> None:
     print(line, flush=True)

@@ -10,18 +10,22 @@ from typing import Any
 from urllib.parse import quote
 
 from chandlery.common.documents import read_bytes, read_json, write_file
-from chandlery.common.endpoints import place_of
+from chandlery.common.endpoints import format_host_port
 from chandlery.common.processes.descriptor import publish_target
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import NodeConfig, load_config
-from chandlery.node.networks.layout import NetworkError, durability_of
+from chandlery.node.networks.layout import NetworkError, describe_durability
 from chandlery.node.networks.manifests import manifest, service_name
 from chandlery.node.primitives.types import hex_data
-from chandlery.node.rpc.access import Hosts, is_address, is_loopback
+from chandlery.node.rpc.access import HostAllowlist, is_ip_literal, is_loopback
 from chandlery.node.storage.keystore import node_address
 
-RUNG = "from manifests"
-SUFFIXES = {"systemd": ".service", "compose": ".compose.yaml", "kubernetes": ".yaml"}
+TOPOLOGY_NAME = "from manifests"
+MANIFEST_SUFFIXES = {
+    "systemd": ".service",
+    "compose": ".compose.yaml",
+    "kubernetes": ".yaml",
+}
 
 
 def add_node(directory: Path, form: str, folder: Path, host: str | None) -> list[Path]:
@@ -35,9 +39,9 @@ def add_node(directory: Path, form: str, folder: Path, host: str | None) -> list
     url = client_url(load_config(directory, environment={}), form, host)
     name, address = service_name(directory), node_address(directory)
     role = "validator" if address in genesis.validators else "node"
-    own = {"name": name, "role": role, "address": hex_data(address)}
-    urls, components = _described(folder, hex_data(genesis.digest))
-    if components.get(name, own)["address"] != own["address"]:
+    node_entry = {"name": name, "role": role, "address": hex_data(address)}
+    urls, components = _read_descriptor(folder, hex_data(genesis.digest))
+    if components.get(name, node_entry)["address"] != node_entry["address"]:
         raise NetworkError(f"{folder} has another node {name}; rename {directory}")
     if any(known == url and other != name for other, known in urls.items()):
         raise NetworkError(f"{folder} has another node at that address; set --host")
@@ -45,16 +49,16 @@ def add_node(directory: Path, form: str, folder: Path, host: str | None) -> list
     folder.mkdir(parents=True, exist_ok=True)
     folder.chmod(0o700)
     write_file(folder / ".gitignore", "accounts.json\ndescriptor.json\n", 0o644)
-    written = [folder / f"{name}{SUFFIXES[form]}", folder / "descriptor.json"]
+    written = [folder / f"{name}{MANIFEST_SUFFIXES[form]}", folder / "descriptor.json"]
     write_file(written[0], text, 0o644)
     publish_target(
         folder,
         "chain",
-        RUNG,
+        TOPOLOGY_NAME,
         protocol="jsonrpc",
         urls=(urls | {name: url}).items(),
-        components=[*(components | {name: own}).values()],
-        durability=durability_of(len(genesis.validators)),
+        components=[*(components | {name: node_entry}).values()],
+        durability=describe_durability(len(genesis.validators)),
         software={"chandlery": version("chandlery")},
         control=None,
         chain={
@@ -81,21 +85,23 @@ def client_url(config: NodeConfig, form: str, host: str | None) -> str:
     host = host or "127.0.0.1"
     if public.port and (is_loopback(host) or not is_loopback(public.host)):
         scheme = "https" if public.certificate else "http"
-        return f"{scheme}://{place_of(host, public.port)}"
+        return f"{scheme}://{format_host_port(host, public.port)}"
     # Container manifests offer the private port only on loopback: Compose publishes it
     # there, and `kubectl port-forward` reaches it.
     is_open = form == "systemd" and not is_loopback(rpc.host)
-    is_allowed = is_address(host) or Hosts(rpc.allowed_hosts).allow(host)
+    is_allowed = is_ip_literal(host) or HostAllowlist(rpc.allowed_hosts).is_allowed(
+        host
+    )
     if not (is_allowed and (is_open or is_loopback(host))):
         raise NetworkError(
             f"the benchmark cannot use this node's private JSON-RPC port at {host}; "
             "set `port` under [public] in its node.toml"
         )
     login = f"token:{quote(rpc.token, safe='')}@" if rpc.token else ""
-    return f"http://{login}{place_of(host, rpc.port)}"
+    return f"http://{login}{format_host_port(host, rpc.port)}"
 
 
-def _described(
+def _read_descriptor(
     folder: Path, genesis_hash: str
 ) -> tuple[dict[str, str], dict[str, Any]]:
     """Return the URLs and the components of the nodes that `folder` already holds."""
@@ -106,10 +112,13 @@ def _described(
     if not folder.exists() or (folder.is_dir() and not any(folder.iterdir())):
         return {}, {}
     try:
-        known = read_json(folder / "descriptor.json")
-        if (known["rung"], known["chain"]["genesis_hash"]) != (RUNG, genesis_hash):
+        descriptor = read_json(folder / "descriptor.json")
+        if (descriptor["rung"], descriptor["chain"]["genesis_hash"]) != (
+            TOPOLOGY_NAME,
+            genesis_hash,
+        ):
             raise refusal
-        urls = {row["component"]: row["url"] for row in known["endpoints"]}
-        return urls, {row["name"]: row for row in known["components"]}
+        urls = {row["component"]: row["url"] for row in descriptor["endpoints"]}
+        return urls, {row["name"]: row for row in descriptor["components"]}
     except (ValueError, LookupError, TypeError):
         raise refusal from None

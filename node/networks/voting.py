@@ -9,20 +9,20 @@ from typing import Any
 
 from chandlery.common.commands import (
     CommandError,
-    Exit,
+    ExitCode,
 )
-from chandlery.common.jsonrpc import NoAnswer, RpcAnswerError, call
+from chandlery.common.jsonrpc import NoResponseError, RpcResponseError, call
 from chandlery.common.node_urls import check_genesis
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
 
-TO = "0x" + VALIDATOR_CONTRACT.hex()
-WORD = 64
+VALIDATOR_CONTRACT_HEX = "0x" + VALIDATOR_CONTRACT.hex()
+WORD_HEX_DIGITS = 64
 
 
-class Ballots:
+class VoteReader:
     """Reads the candidates and votes from the validator contract at one block."""
 
     def __init__(self, url: str, block: str) -> None:
@@ -32,34 +32,36 @@ class Ballots:
         """Return the proposed validators that still need votes, or that have not yet
         accepted their election.
         """
-        words = words_of(self._call(data_of("get_candidates()")))
-        return ["0x" + word[-40:] for word in words[2:]]
+        abi_words = split_words(self._call(encode_call_data("get_candidates()")))
+        return ["0x" + word[-40:] for word in abi_words[2:]]
 
     def validators(self) -> list[str]:
         """Return the validators that sign the block after this one."""
-        words = words_of(self._call(data_of("get_validators()")))
-        return ["0x" + word[-40:] for word in words[2:]]
+        abi_words = split_words(self._call(encode_call_data("get_validators()")))
+        return ["0x" + word[-40:] for word in abi_words[2:]]
 
     def proposal(self, validator: str) -> str:
         """Return the last candidate that a validator has proposed."""
-        return "0x" + self._call(data_of("proposed_by(address)", validator))[-40:]
+        return (
+            "0x" + self._call(encode_call_data("proposed_by(address)", validator))[-40:]
+        )
 
-    def count(self, subject: str) -> int:
+    def vote_count(self, subject: str) -> int:
         """Return the number of votes to add a candidate, or to remove a validator."""
-        return int(self._call(data_of("votes_on(address)", subject)), 16)
+        return int(self._call(encode_call_data("votes_on(address)", subject)), 16)
 
     def quorum(self) -> int:
         """Return the number of votes that a decision needs."""
-        return int(self._call(data_of("quorum()")), 16)
+        return int(self._call(encode_call_data("quorum()")), 16)
 
     def voters(self, subject: str, members: Sequence[str]) -> list[str]:
         """Return the validators that have voted to add the candidate `subject`, or to
         remove `subject` if it is a validator.
         """
-        if not self.count(subject):
+        if not self.vote_count(subject):
             return []
         verb = "vote_against" if subject in members else "vote_for"
-        data = data_of(f"{verb}(address)", subject)
+        data = encode_call_data(f"{verb}(address)", subject)
         return [member for member in members if self._has_voted(member, data)]
 
     def _has_voted(self, member: str, data: str) -> bool:
@@ -70,46 +72,56 @@ class Ballots:
         """
         try:
             self._call(data, member)
-        except RpcAnswerError as refusal:
+        except RpcResponseError as refusal:
             return "already voted" in str(refusal)
         return False
 
     def _call(self, data: str, sender: str | None = None) -> str:
-        transaction = {"to": TO, "data": data} | ({"from": sender} if sender else {})
+        transaction = {"to": VALIDATOR_CONTRACT_HEX, "data": data} | (
+            {"from": sender} if sender else {}
+        )
         return str(call(self._url, "eth_call", transaction, self._block))
 
 
-def data_of(signature: str, address: str | None = None) -> str:
+def encode_call_data(signature: str, address: str | None = None) -> str:
     """Return the call data for a function that takes one address or no arguments."""
     selector = "0x" + keccak256(signature.encode())[:4].hex()
     if address is None:
         return selector
-    return selector + address.removeprefix("0x").rjust(WORD, "0")
+    return selector + address.removeprefix("0x").rjust(WORD_HEX_DIGITS, "0")
 
 
-def words_of(data: str) -> list[str]:
+def split_words(data: str) -> list[str]:
     """Split a call's result into 32-byte words, each as hex digits."""
     digits = data.removeprefix("0x")
-    return [digits[at : at + WORD] for at in range(0, len(digits), WORD)]
+    return [
+        digits[at : at + WORD_HEX_DIGITS]
+        for at in range(0, len(digits), WORD_HEX_DIGITS)
+    ]
 
 
-GAS = 500_000
+VOTE_GAS_LIMIT = 500_000
 RECEIPT_TIMEOUT_S = 60.0
 RECEIPT_POLL_S = 0.2
-ENDOWED_VOTES = 100
-BEHIND_MAX = 3
+FUNDED_VOTES = 100
+MAX_LAG_BLOCKS = 3
 """Number of blocks by which a node may lag and still count as synced, because the
 newest blocks may be in transit.
 """
 
 
-def endowment(url: str) -> int:
+def candidate_funding_wei(url: str) -> int:
     """Return the wei with which a candidate can pay for accepting and for voting."""
-    return ENDOWED_VOTES * GAS * int(call(url, "eth_gasPrice"), 16)
+    return FUNDED_VOTES * VOTE_GAS_LIMIT * int(call(url, "eth_gasPrice"), 16)
 
 
-def send(
-    url: str, node: Path, to: Address, data: bytes, wei: int = 0, gas: int = GAS
+def send_as_node(
+    url: str,
+    node: Path,
+    to: Address,
+    data: bytes,
+    wei: int = 0,
+    gas: int = VOTE_GAS_LIMIT,
 ) -> dict[str, Any]:
     """Send a transaction signed with a node's key, and return its final receipt.
 
@@ -123,7 +135,7 @@ def send(
     key = load_node_key(node)
     chain_id, block_time_s = _check_chain(url, node)
     sender = to_checksum_address(key.address)
-    asked = {
+    tx_request = {
         "from": sender,
         "to": to_checksum_address(to),
         "data": "0x" + data.hex(),
@@ -131,10 +143,10 @@ def send(
     }
     # Simulate the transaction first. If it would revert, this call raises an error with
     # the reason.
-    call(url, "eth_call", asked, "latest")
+    call(url, "eth_call", tx_request, "latest")
     tip = int(call(url, "eth_maxPriorityFeePerGas"), 16)
     transaction = {
-        **asked,
+        **tx_request,
         "nonce": int(call(url, "eth_getTransactionCount", sender, "pending"), 16),
         "chainId": chain_id,
         "gas": gas,
@@ -143,7 +155,9 @@ def send(
     }
     signed = Account.sign_transaction(transaction, key.secret)
     sent = call(url, "eth_sendRawTransaction", signed.raw_transaction.to_0x_hex())
-    return _wait(url, sent, asked, RECEIPT_TIMEOUT_S + 2 * block_time_s)
+    return _wait_for_receipt(
+        url, sent, tx_request, RECEIPT_TIMEOUT_S + 2 * block_time_s
+    )
 
 
 def _check_chain(url: str, node: Path) -> tuple[int, float]:
@@ -164,10 +178,10 @@ def _check_chain(url: str, node: Path) -> tuple[int, float]:
     return genesis.chain_id, genesis.consensus.min_block_interval_ms / 1000
 
 
-def _wait(
+def _wait_for_receipt(
     url: str,
     transaction: str,
-    asked: dict[str, Any],
+    tx_request: dict[str, Any],
     within_s: float = RECEIPT_TIMEOUT_S,
 ) -> dict[str, Any]:
     failure = ""
@@ -177,7 +191,7 @@ def _wait(
         failure = ""
         try:
             return call(url, "eth_getTransactionReceipt", transaction)
-        except NoAnswer as error:  # A node that restarts keeps the transaction.
+        except NoResponseError as error:  # A node that restarts keeps the transaction.
             failure = f" ({error})"
             return None
 
@@ -189,15 +203,15 @@ def _wait(
         raise CommandError(
             f"{transaction} is not final after {within_s:.0f} s{failure}: run "
             "`chandlery doctor` to check that there is a quorum",
-            Exit.CHECK_FAILED,
+            ExitCode.CHECK_FAILED,
         ) from None
     if receipt["status"] != "0x1":
         # The transaction reverted, but a receipt holds no revert reason. Repeat the
         # transaction with `eth_call`, so that the node reports the reason as an error.
-        call(url, "eth_call", asked, "latest")
+        call(url, "eth_call", tx_request, "latest")
         raise CommandError(
             "the contract rejected the vote, because another vote came first in the "
             "same block; check the votes and try again",
-            Exit.CHECK_FAILED,
+            ExitCode.CHECK_FAILED,
         )
     return receipt

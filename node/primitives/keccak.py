@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 keccak256 = cast("Callable[[bytes], Hash32]", _keccak)
 """Return the Keccak-256 hash of a byte string."""
 
-_ADDRESS = re.compile(r"\s*(?:0[xX])?([0-9a-fA-F]*)\s*")
+_ADDRESS_PATTERN = re.compile(r"\s*(?:0[xX])?([0-9a-fA-F]*)\s*")
 
 
 def to_checksum_address(address: Address) -> str:
@@ -30,11 +30,11 @@ def parse_address(text: str) -> Address:
 
     Raises ValueError for a wrong length or checksum.
     """
-    found = _ADDRESS.fullmatch(text)
-    if found is None or len(found[1]) != 40:
-        told = "" if found is None else f", not {len(found[1])}"
-        raise ValueError(f"an address has 20 bytes: 0x and 40 hex digits{told}")
-    digits, address = found[1], Address(bytes.fromhex(found[1]))
+    match = _ADDRESS_PATTERN.fullmatch(text)
+    if match is None or len(match[1]) != 40:
+        length_note = "" if match is None else f", not {len(match[1])}"
+        raise ValueError(f"an address has 20 bytes: 0x and 40 hex digits{length_note}")
+    digits, address = match[1], Address(bytes.fromhex(match[1]))
     if digits not in (digits.lower(), digits.upper(), to_checksum_address(address)[2:]):
         raise ValueError(
             "a digit is mistyped: the address's EIP-55 checksum does not match"

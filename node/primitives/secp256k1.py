@@ -20,7 +20,7 @@ except ImportError:
         return None
 
 
-ORDER = secp256k1.ORDER
+ORDER = secp256k1.CURVE_ORDER
 HALF_ORDER = ORDER // 2
 
 
@@ -33,7 +33,7 @@ class PrivateKey:
 
     def __init__(self, secret: bytes) -> None:
         """Wrap a 32-byte secret. Raises ValueError if it is not a valid key."""
-        self.address = address_of(secp256k1.public_key(secret))
+        self.address = public_key_address(secp256k1.public_key(secret))
         self.secret = secret
 
     @classmethod
@@ -60,7 +60,7 @@ class PublicKey(Protocol):
         ...
 
 
-def address_of(key: bytes | PublicKey) -> Address:
+def public_key_address(key: bytes | PublicKey) -> Address:
     """Return the address of a public key; as bytes, the key must be uncompressed."""
     point = key if isinstance(key, bytes) else key.format(compressed=False)
     return Address(keccak256(point[1:])[12:])
@@ -72,13 +72,13 @@ def recover(digest: Hash32, signature: bytes, likely: Address | None = None) -> 
     The optional argument `likely` is a guess at the signer's address. A correct guess
     makes recovery faster.
     """
-    if likely is not None and (found := recover_signer(digest, signature, likely)):
-        return Address(found)
+    if likely is not None and (signer := recover_signer(digest, signature, likely)):
+        return Address(signer)
     if len(signature) != 65 or signature[64] > 1:
         raise SignatureError("a signature is 65 bytes and ends with 0 or 1")
     if int.from_bytes(signature[32:64], "big") > HALF_ORDER:
         raise SignatureError("s is in the upper half")
     try:
-        return address_of(secp256k1.recover(digest, signature))
+        return public_key_address(secp256k1.recover(digest, signature))
     except ValueError as error:
         raise SignatureError(str(error)) from error

@@ -22,20 +22,20 @@ from chandlery.node.primitives.types import Hash32
 Node: TypeAlias = tuple[bytes, ...]
 """A trie node as RLP-encoded items: 17 for a branch, 2 for a leaf or an extension."""
 
-Load: TypeAlias = Callable[[bytes], Node]
+NodeLoader: TypeAlias = Callable[[bytes], Node]
 """A function that returns the node with a given hash, or raises KeyError."""
 
-Pair: TypeAlias = tuple[str, bytes]
+TrieChange: TypeAlias = tuple[str, bytes]
 """One change to a trie: the key in hex digits, and the RLP-encoded value. An empty
 value means that the key is deleted.
 """
 
-EMPTY = b"\x80"
-EMPTY_TRIE_ROOT = keccak256(EMPTY)
+EMPTY_NODE = b"\x80"
+EMPTY_TRIE_ROOT = keccak256(EMPTY_NODE)
 HASH_PREFIX = 0xA0
 BRANCH_ITEMS = 17
-VALUE = 16
-DIGITS = "0123456789abcdef"
+BRANCH_VALUE_INDEX = 16
+HEX_DIGITS = "0123456789abcdef"
 
 
 def split_node(encoded: bytes) -> Node:
@@ -43,11 +43,11 @@ def split_node(encoded: bytes) -> Node:
     if encoded[0] != 0xF9 and encoded[0] != 0xF8:
         return tuple(rlp.split_list(encoded))
     items = []
-    at = encoded[0] - 0xF6
+    offset = encoded[0] - 0xF6
     end = len(encoded)
     # The cases are ordered by frequency: most items are hashes or empty.
-    while at < end:
-        first = encoded[at]
+    while offset < end:
+        first = encoded[offset]
         if first == HASH_PREFIX:
             size = 33
         elif first <= 0x80:
@@ -58,8 +58,8 @@ def split_node(encoded: bytes) -> Node:
             size = first - 0xBF
         else:
             return tuple(rlp.split_list(encoded))
-        items.append(encoded[at : at + size])
-        at += size
+        items.append(encoded[offset : offset + size])
+        offset += size
     return tuple(items)
 
 
@@ -68,71 +68,76 @@ def join_node(node: Node) -> bytes:
     return rlp.encode_list(node)
 
 
-def get(load: Load, root: Hash32, key: bytes) -> bytes:
+def get(load: NodeLoader, root: Hash32, key: bytes) -> bytes:
     """Return `key`'s value, or b"" if unset. Raises KeyError for a missing node."""
     path = key.hex()
-    ref = _ref_of(root)
-    at = 0
-    while ref != EMPTY:
+    ref = _root_reference(root)
+    depth = 0
+    while ref != EMPTY_NODE:
         node = _resolve(load, ref)
         if len(node) == BRANCH_ITEMS:
-            if at == len(path):
-                return _decoded(node[VALUE])
-            ref = node[int(path[at], 16)]
-            at += 1
+            if depth == len(path):
+                return _decoded(node[BRANCH_VALUE_INDEX])
+            ref = node[int(path[depth], 16)]
+            depth += 1
             continue
-        part, is_leaf = _unpack(node[0])
+        part, is_leaf = _decode_hex_prefix(node[0])
         if is_leaf:
-            return _decoded(node[1]) if path[at:] == part else b""
-        if not path.startswith(part, at):
+            return _decoded(node[1]) if path[depth:] == part else b""
+        if not path.startswith(part, depth):
             return b""
-        at += len(part)
+        depth += len(part)
         ref = node[1]
     return b""
 
 
-def prove(load: Load, root: Hash32, key: bytes) -> tuple[bytes, ...]:
+def prove(load: NodeLoader, root: Hash32, key: bytes) -> tuple[bytes, ...]:
     """Return the encoded nodes on the path to `key`, proving its value or absence.
 
     Nodes shorter than 32 bytes are embedded in their parents and are not listed.
     """
     path = key.hex()
-    ref = _ref_of(root)
-    at = 0
-    found = []
-    while ref != EMPTY:
+    ref = _root_reference(root)
+    depth = 0
+    proof_nodes = []
+    while ref != EMPTY_NODE:
         node = _resolve(load, ref)
         if ref[0] == HASH_PREFIX:
-            found.append(join_node(node))
+            proof_nodes.append(join_node(node))
         if len(node) == BRANCH_ITEMS:
-            if at == len(path):
+            if depth == len(path):
                 break
-            ref = node[int(path[at], 16)]
-            at += 1
+            ref = node[int(path[depth], 16)]
+            depth += 1
             continue
-        part, is_leaf = _unpack(node[0])
-        if is_leaf or not path.startswith(part, at):
+        part, is_leaf = _decode_hex_prefix(node[0])
+        if is_leaf or not path.startswith(part, depth):
             break
-        at += len(part)
+        depth += len(part)
         ref = node[1]
-    return tuple(found)
+    return tuple(proof_nodes)
 
 
-def leaves(load: Load, root: Hash32, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+def leaves(
+    load: NodeLoader, root: Hash32, start: bytes
+) -> Iterator[tuple[bytes, bytes]]:
     """Yield the trie's (key, value) pairs in ascending key order, beginning at the key
     `start`. All keys must have the same length.
     """
     first = start.hex()
-    stack = [("", _ref_of(root))]
+    stack = [("", _root_reference(root))]
     while stack:
         path, ref = stack.pop()
-        if ref == EMPTY or path < first[: len(path)]:
+        if ref == EMPTY_NODE or path < first[: len(path)]:
             continue
         node = _resolve(load, ref)
         if len(node) == BRANCH_ITEMS:
-            stack += [(path + DIGITS[at], node[at]) for at in reversed(range(VALUE))]
+            stack += [
+                (path + HEX_DIGITS[at], node[at])
+                for at in reversed(range(BRANCH_VALUE_INDEX))
+            ]
             continue
-        part, is_leaf = _unpack(node[0])
+        part, is_leaf = _decode_hex_prefix(node[0])
         if not is_leaf:
             stack.append((path + part, node[1]))
         elif path + part >= first:
@@ -140,7 +145,10 @@ def leaves(load: Load, root: Hash32, start: bytes) -> Iterator[tuple[bytes, byte
 
 
 def update(
-    load: Load, root: Hash32, changes: Mapping[bytes, bytes], new: dict[bytes, Node]
+    load: NodeLoader,
+    root: Hash32,
+    changes: Mapping[bytes, bytes],
+    new: dict[bytes, Node],
 ) -> Hash32:
     """Apply `changes` and return the new root. An empty value deletes its key.
 
@@ -153,19 +161,19 @@ def update(
         for key, value in changes.items()
     )
     writer = _Writer(load, new)
-    ref = writer.apply(_ref_of(root), pairs, 0)
+    ref = writer.apply(_root_reference(root), pairs, 0)
     return writer.root(ref)
 
 
 def list_root(items: Sequence[bytes]) -> Hash32:
     """Return the trie root of an ordered list, such as transactions or receipts."""
     changes = {rlp.encode(rlp.from_int(at)): item for at, item in enumerate(items)}
-    return update(_no_node, EMPTY_TRIE_ROOT, changes, {})
+    return update(_raise_missing_node, EMPTY_TRIE_ROOT, changes, {})
 
 
 def secure_root(leaves: Mapping[bytes, bytes]) -> Hash32:
     """Return the trie root of `leaves`, whose keys are already hashed."""
-    return update(_no_node, EMPTY_TRIE_ROOT, leaves, {})
+    return update(_raise_missing_node, EMPTY_TRIE_ROOT, leaves, {})
 
 
 class _Writer:
@@ -176,21 +184,21 @@ class _Writer:
     shorter than 32 bytes.
     """
 
-    def __init__(self, load: Load, new: dict[bytes, Node]) -> None:
-        self._stored = load
-        self._new = new
+    def __init__(self, load: NodeLoader, new: dict[bytes, Node]) -> None:
+        self._load_stored = load
+        self._new_nodes = new
 
-    def apply(self, ref: bytes, pairs: list[Pair], depth: int) -> bytes:
+    def apply(self, ref: bytes, pairs: list[TrieChange], depth: int) -> bytes:
         """Apply the changes in `pairs` to the subtrie that `ref` points to, and return
         a reference to the updated subtrie. All changed keys must belong in that
         subtrie.
         """
-        if ref == EMPTY:
+        if ref == EMPTY_NODE:
             return self._build([pair for pair in pairs if pair[1]], depth)
         node = _resolve(self._load, ref)
         if len(node) == BRANCH_ITEMS:
             return self._apply_branch(node, pairs, depth)
-        part, is_leaf = _unpack(node[0])
+        part, is_leaf = _decode_hex_prefix(node[0])
         if is_leaf:
             return self._apply_leaf(part, node[1], pairs, depth)
         return self._apply_extension(part, node[1], pairs, depth)
@@ -201,67 +209,69 @@ class _Writer:
         A node shorter than 32 bytes is normally embedded in its parent, but a root node
         is always hashed and stored.
         """
-        if ref == EMPTY:
+        if ref == EMPTY_NODE:
             return EMPTY_TRIE_ROOT
         if ref[0] == HASH_PREFIX and len(ref) == 33:
             return Hash32(ref[1:])
         digest = keccak256(ref)
-        self._new[digest] = split_node(ref)
+        self._new_nodes[digest] = split_node(ref)
         return digest
 
     def _load(self, digest: bytes) -> Node:
-        node = self._new.get(digest)
-        return self._stored(digest) if node is None else node
+        node = self._new_nodes.get(digest)
+        return self._load_stored(digest) if node is None else node
 
-    def _apply_branch(self, node: Node, pairs: list[Pair], depth: int) -> bytes:
+    def _apply_branch(self, node: Node, pairs: list[TrieChange], depth: int) -> bytes:
         items = list(node)
         shrunk = False
-        for digit, group in _groups(pairs, depth):
-            if digit == VALUE:
-                items[VALUE] = group[0][1] or EMPTY
+        for digit, group in _group_by_nibble(pairs, depth):
+            if digit == BRANCH_VALUE_INDEX:
+                items[BRANCH_VALUE_INDEX] = group[0][1] or EMPTY_NODE
             else:
                 items[digit] = self.apply(items[digit], group, depth + 1)
-            shrunk = shrunk or items[digit] == EMPTY
+            shrunk = shrunk or items[digit] == EMPTY_NODE
         return self._collapse(items) if shrunk else self._store(tuple(items))
 
     def _apply_leaf(
-        self, part: str, value: bytes, pairs: list[Pair], depth: int
+        self, part: str, value: bytes, pairs: list[TrieChange], depth: int
     ) -> bytes:
         path = pairs[0][0][:depth] + part
-        kept = [pair for pair in pairs if pair[1]]
+        live_pairs = [pair for pair in pairs if pair[1]]
         if all(pair[0] != path for pair in pairs):
-            kept = sorted([*kept, (path, value)])
-        return self._build(kept, depth)
+            live_pairs = sorted([*live_pairs, (path, value)])
+        return self._build(live_pairs, depth)
 
     def _apply_extension(
-        self, part: str, child: bytes, pairs: list[Pair], depth: int
+        self, part: str, child: bytes, pairs: list[TrieChange], depth: int
     ) -> bytes:
         length = len(part)
         relevant = [p for p in pairs if p[1] or p[0].startswith(part, depth)]
         if not relevant:
             return self._extend(part, child)
-        common = min(_common(p[0][depth : depth + length], part) for p in relevant)
+        common = min(
+            _common_prefix_length(p[0][depth : depth + length], part) for p in relevant
+        )
         if common == length:
             return self._extend(part, self.apply(child, relevant, depth + length))
-        items = [EMPTY] * BRANCH_ITEMS
+        items = [EMPTY_NODE] * BRANCH_ITEMS
         items[int(part[common], 16)] = self._extend(part[common + 1 :], child)
         ref = self._apply_branch(tuple(items), relevant, depth + common)
         return self._extend(part[:common], ref)
 
-    def _build(self, pairs: list[Pair], depth: int) -> bytes:
+    def _build(self, pairs: list[TrieChange], depth: int) -> bytes:
         """Build a new subtrie from the (path, value) entries in `pairs`, and return a
         reference to its top node.
         """
         if not pairs:
-            return EMPTY
+            return EMPTY_NODE
         first = pairs[0][0]
         if len(pairs) == 1:
-            return self._store((_pack(first[depth:], True), pairs[0][1]))
-        common = _common(first[depth:], pairs[-1][0][depth:])
-        items = [EMPTY] * BRANCH_ITEMS
-        for digit, group in _groups(pairs, depth + common):
-            if digit == VALUE:
-                items[VALUE] = group[0][1]
+            return self._store((_encode_hex_prefix(first[depth:], True), pairs[0][1]))
+        common = _common_prefix_length(first[depth:], pairs[-1][0][depth:])
+        items = [EMPTY_NODE] * BRANCH_ITEMS
+        for digit, group in _group_by_nibble(pairs, depth + common):
+            if digit == BRANCH_VALUE_INDEX:
+                items[BRANCH_VALUE_INDEX] = group[0][1]
             else:
                 items[digit] = self._build(group, depth + common + 1)
         ref = self._store(tuple(items))
@@ -271,14 +281,16 @@ class _Writer:
         """Store a branch node from which an entry was deleted. If only one entry is
         left, replace the branch with a leaf or extension node.
         """
-        left = [at for at, item in enumerate(items) if item != EMPTY]
+        left = [at for at, item in enumerate(items) if item != EMPTY_NODE]
         if not left:
-            return EMPTY
+            return EMPTY_NODE
         if len(left) > 1:
             return self._store(tuple(items))
-        if left[0] == VALUE:
-            return self._store((_pack("", True), items[VALUE]))
-        return self._extend(DIGITS[left[0]], items[left[0]])
+        if left[0] == BRANCH_VALUE_INDEX:
+            return self._store(
+                (_encode_hex_prefix("", True), items[BRANCH_VALUE_INDEX])
+            )
+        return self._extend(HEX_DIGITS[left[0]], items[left[0]])
 
     def _extend(self, part: str, child: bytes) -> bytes:
         """Return a reference to a node that leads through the hex path `part` to
@@ -287,42 +299,44 @@ class _Writer:
         If `child` is a branch, a new extension node points to it. If it is a leaf or an
         extension, `part` is prepended to its own path instead.
         """
-        if not part or child == EMPTY:
+        if not part or child == EMPTY_NODE:
             return child
         node = _resolve(self._load, child)
         if len(node) == BRANCH_ITEMS:
-            return self._store((_pack(part, False), child))
-        rest, is_leaf = _unpack(node[0])
-        return self._store((_pack(part + rest, is_leaf), node[1]))
+            return self._store((_encode_hex_prefix(part, False), child))
+        rest, is_leaf = _decode_hex_prefix(node[0])
+        return self._store((_encode_hex_prefix(part + rest, is_leaf), node[1]))
 
     def _store(self, node: Node) -> bytes:
         encoded = join_node(node)
         if len(encoded) < 32:
             return encoded
         digest = keccak256(encoded)
-        self._new[digest] = node
+        self._new_nodes[digest] = node
         return b"\xa0" + digest
 
 
-def _groups(pairs: list[Pair], depth: int) -> Iterable[tuple[int, list[Pair]]]:
+def _group_by_nibble(
+    pairs: list[TrieChange], depth: int
+) -> Iterable[tuple[int, list[TrieChange]]]:
     for digit, group in groupby(pairs, lambda pair: pair[0][depth : depth + 1]):
-        yield (int(digit, 16) if digit else VALUE), list(group)
+        yield (int(digit, 16) if digit else BRANCH_VALUE_INDEX), list(group)
 
 
-def _common(left: str, right: str) -> int:
+def _common_prefix_length(left: str, right: str) -> int:
     """Return the length of the common prefix of two paths."""
     length = min(len(left), len(right))
-    for at in range(length):
-        if left[at] != right[at]:
-            return at
+    for depth in range(length):
+        if left[depth] != right[depth]:
+            return depth
     return length
 
 
-def _ref_of(root: Hash32) -> bytes:
-    return EMPTY if root == EMPTY_TRIE_ROOT else b"\xa0" + root
+def _root_reference(root: Hash32) -> bytes:
+    return EMPTY_NODE if root == EMPTY_TRIE_ROOT else b"\xa0" + root
 
 
-def _resolve(load: Load, ref: bytes) -> Node:
+def _resolve(load: NodeLoader, ref: bytes) -> Node:
     return load(ref[1:]) if ref[0] == HASH_PREFIX else split_node(ref)
 
 
@@ -330,18 +344,18 @@ def _decoded(item: bytes) -> bytes:
     return rlp.to_bytes(rlp.decode(item))
 
 
-def _pack(part: str, is_leaf: bool) -> bytes:
+def _encode_hex_prefix(part: str, is_leaf: bool) -> bytes:
     """Return the hex-prefix encoding of a path, as an RLP item."""
     flag = 2 if is_leaf else 0
     odd = len(part) % 2
     return rlp.encode(bytes.fromhex(f"{flag + odd}{'' if odd else '0'}{part}"))
 
 
-def _unpack(item: bytes) -> tuple[str, bool]:
+def _decode_hex_prefix(item: bytes) -> tuple[str, bool]:
     text = _decoded(item).hex()
     flag = int(text[0], 16)
     return text[1 if flag & 1 else 2 :], bool(flag & 2)
 
 
-def _no_node(digest: bytes) -> Node:
+def _raise_missing_node(digest: bytes) -> Node:
     raise KeyError(digest)

@@ -18,17 +18,17 @@ from typing import Any
 
 from aiohttp import web
 
-from chandlery.common.documents import Unreadable, read_json
+from chandlery.common.documents import UnreadableInputError, read_json
 from chandlery.node.config import PublicConfig, RpcConfig
 from chandlery.node.rpc.errors import UNAUTHORIZED
-from chandlery.node.rpc.http import refusal
-from chandlery.node.rpc.params import shown
+from chandlery.node.rpc.http import error_response
+from chandlery.node.rpc.params import truncate_for_error
 
 logger = logging.getLogger(__name__)
 
 JSON_TYPES = ("application/json", "application/json-rpc", "application/jsonrequest")
 SAFE_METHODS = ("GET", "HEAD", "OPTIONS")
-OTHER_SITES = ("cross-site", "same-site")
+CROSS_ORIGIN_FETCH_SITES = ("cross-site", "same-site")
 """The Sec-Fetch-Site values of cross-origin requests. A page on another port of this
 machine is "same-site", but has a different origin.
 """
@@ -36,12 +36,12 @@ MAX_LOGGED_ORIGINS = 16
 """The server logs one warning for each web origin that it refuses (CORS). It stops
 logging after this many different origins.
 """
-MAX_PROXIES = 16
+MAX_FORWARDED_FOR_ENTRIES = 16
 """Maximum number of X-Forwarded-For entries that are read."""
-ANY = "*"
+WILDCARD = "*"
 
 
-class Hosts:
+class HostAllowlist:
     """The host names that clients may put in the HTTP Host header.
 
     The check prevents DNS rebinding. In that attack, a foreign domain resolves to this
@@ -51,9 +51,9 @@ class Hosts:
     def __init__(self, allowed: Iterable[str]) -> None:
         self._names = frozenset(map(host_name, allowed))
 
-    def allow(self, host: str) -> bool:
+    def is_allowed(self, host: str) -> bool:
         """Return whether the Host header names an allowed host."""
-        return ANY in self._names or host_name(host) in self._names
+        return WILDCARD in self._names or host_name(host) in self._names
 
 
 @lru_cache(64)
@@ -68,7 +68,7 @@ def host_name(host: str) -> str:
     return name
 
 
-def is_address(host: str) -> bool:
+def is_ip_literal(host: str) -> bool:
     """Return whether the Host header is a literal IP address. Such a host is safe from
     DNS rebinding attacks.
     """
@@ -91,14 +91,14 @@ class TrustedProxies:
         """`networks` lists the trusted proxies as IP addresses or CIDR ranges."""
         self._networks = [ip_network(network, strict=False) for network in networks]
 
-    def client_of(self, request: web.BaseRequest) -> str:
+    def client_address(self, request: web.BaseRequest) -> str:
         """Return the client's address."""
         remote = request.remote or ""
         client = _parse_address(remote) if self._networks else None
         if client is None:
             return remote
         hops = ",".join(request.headers.getall("X-Forwarded-For", ())).split(",")
-        for hop in reversed(hops[-MAX_PROXIES:]):
+        for hop in reversed(hops[-MAX_FORWARDED_FOR_ENTRIES:]):
             is_trusted = any(client in network for network in self._networks)
             if not is_trusted or (before := _parse_address(hop)) is None:
                 break
@@ -117,7 +117,7 @@ def _parse_address(text: str) -> IPv4Address | IPv6Address | None:
     return address.ipv4_mapped or address if address.version == 6 else address
 
 
-class Origins:
+class OriginPolicy:
     """Checks request origins, to protect the node from foreign web pages (CSRF, CORS).
 
     Clients other than browsers send no Origin header and are not restricted. A browser
@@ -137,11 +137,13 @@ class Origins:
         """`listed` holds the allowed origins from the settings. `also` is a predicate
         that can allow further origins.
         """
-        self._also = also
-        self._listed = frozenset(one for entry in listed for one in _spellings(entry))
-        self._told: set[str] = set()
+        self._extra_origin_check = also
+        self._listed = frozenset(
+            one for entry in listed for one in _origin_variants(entry)
+        )
+        self._warned_origins: set[str] = set()
 
-    def may_command(self, request: web.BaseRequest) -> bool:
+    def passes_csrf_check(self, request: web.BaseRequest) -> bool:
         """Return whether the request passes the CSRF check."""
         if request.method in SAFE_METHODS or self.is_trusted(request):
             return True
@@ -157,17 +159,17 @@ class Origins:
         origin = request.headers.get("origin")
         if not origin:
             site = request.headers.get("sec-fetch-site")
-            return site not in OTHER_SITES or ANY in self._listed
-        own = (
+            return site not in CROSS_ORIGIN_FETCH_SITES or WILDCARD in self._listed
+        is_same_origin = (
             origin.partition("://")[2].lower()
             == request.headers.get("host", "").lower()
         )
-        return own or self.is_listed(origin)
+        return is_same_origin or self.is_listed(origin)
 
     def is_listed(self, origin: str) -> bool:
         """Return whether the settings allow pages of this origin."""
-        is_listed = ANY in self._listed or origin.lower() in self._listed
-        return is_listed or self._also(origin)
+        is_listed = WILDCARD in self._listed or origin.lower() in self._listed
+        return is_listed or self._extra_origin_check(origin)
 
     def add_cors_headers(self, request: web.BaseRequest, answer: web.Response) -> None:
         """Add the CORS headers that let pages of an allowed origin read the response.
@@ -182,50 +184,56 @@ class Origins:
 
     def preflight(self, request: web.BaseRequest) -> web.Response:
         """Return the response to a browser's CORS preflight request."""
-        asked = request.headers
-        origin = asked.get("origin", "")
+        request_headers = request.headers
+        origin = request_headers.get("origin", "")
         if not self.is_trusted(request):
-            self._tell(origin)
+            self._warn_refused_origin(origin)
             return web.Response(status=204)
-        wanted = asked.get("access-control-request-headers", "")
-        wanted = wanted if wanted.isascii() else ""
+        requested_headers = request_headers.get("access-control-request-headers", "")
+        requested_headers = requested_headers if requested_headers.isascii() else ""
         headers = {
             "Access-Control-Allow-Methods": "POST",
-            "Access-Control-Allow-Headers": wanted or "Authorization, Content-Type",
+            "Access-Control-Allow-Headers": requested_headers
+            or "Authorization, Content-Type",
             "Access-Control-Max-Age": "600",
         }
-        if "access-control-request-private-network" in asked:
+        if "access-control-request-private-network" in request_headers:
             headers["Access-Control-Allow-Private-Network"] = "true"
         return web.Response(status=204, headers=headers)
 
-    def _tell(self, origin: str) -> None:
+    def _warn_refused_origin(self, origin: str) -> None:
         """Log a warning that says which setting would allow the refused origin. The
         browser's own CORS error does not tell the user this.
         """
-        if origin in self._told or len(self._told) >= MAX_LOGGED_ORIGINS:
+        if (
+            origin in self._warned_origins
+            or len(self._warned_origins) >= MAX_LOGGED_ORIGINS
+        ):
             return
-        self._told.add(origin)
+        self._warned_origins.add(origin)
         logger.warning(
             "a web page of %s may not call this node: list its origin in [rpc] "
             "cors_origins (chandlery dev --cors ORIGIN) if it should",
-            shown(origin),
+            truncate_for_error(origin),
         )
 
 
-def _spellings(entry: str) -> tuple[str, ...]:
+def _origin_variants(entry: str) -> tuple[str, ...]:
     """Return the Origin header values that one `cors_origins` entry allows. A path in
     the entry is ignored, and an entry without a scheme allows both http and https.
     """
-    scheme, named, rest = entry.strip().lower().rpartition("://")
-    place = rest.partition("/")[0]
-    if named:
-        return (f"{scheme}://{place}",)
+    scheme, separator, rest = entry.strip().lower().rpartition("://")
+    authority = rest.partition("/")[0]
+    if separator:
+        return (f"{scheme}://{authority}",)
     return (
-        (place,) if place in (ANY, "null") else (f"http://{place}", f"https://{place}")
+        (authority,)
+        if authority in (WILDCARD, "null")
+        else (f"http://{authority}", f"https://{authority}")
     )
 
 
-READS = (
+READ_METHOD_PREFIXES = (
     *("eth_get", "eth_block", "eth_base", "eth_blob", "eth_fee", "eth_gas", "eth_max"),
     *("eth_call", "eth_chainId", "eth_config", "eth_createAccessList", "eth_syncing"),
     *("eth_estimateGas", "eth_simulateV1", "net_version", "web3_"),
@@ -235,7 +243,7 @@ READS = (
     "chandlery_getPreimage",
 )
 """Name prefixes of the read-only methods that the public port serves."""
-SENDING = "eth_sendRawTransaction"
+SEND_METHOD = "eth_sendRawTransaction"
 FILTER_PREFIX = "eth_getFilter"
 """Name prefix of the methods that poll log filters. The public port does not offer
 these methods. A node keeps a limited number of filters, and anonymous clients could use
@@ -261,8 +269,10 @@ def public_methods(methods: Iterable[str]) -> list[str]:
     return [
         name
         for name in methods
-        if name == SENDING
-        or (name.startswith(READS) and not name.startswith(FILTER_PREFIX))
+        if name == SEND_METHOD
+        or (
+            name.startswith(READ_METHOD_PREFIXES) and not name.startswith(FILTER_PREFIX)
+        )
     ]
 
 
@@ -284,7 +294,7 @@ def public_settings(rpc: RpcConfig, public: PublicConfig) -> RpcConfig:
     )
 
 
-class RenewedCertificate:
+class ReloadingCertificate:
     """A TLS context that reloads its certificate when the files on disk change."""
 
     def __init__(self, directory: Path, public: PublicConfig) -> None:
@@ -292,28 +302,28 @@ class RenewedCertificate:
         CertificateUnusable.
         """
         self._files = directory / public.certificate, directory / public.key
-        self._stamp = self._stamp_now()
-        self._newest = self._load()
+        self._file_mtimes = self._read_mtimes()
+        self._current_context = self._load()
         self.context = self._load()
         """The TLS context to listen with. On each handshake, its SNI callback switches
         the connection to the newest certificate.
         """
-        self.context.sni_callback = self._choose
+        self.context.sni_callback = self._on_sni
 
-    def _choose(self, connection: ssl.SSLObject, _: str | None, __: object) -> None:
-        stamp = self._stamp_now()
-        if stamp != self._stamp:
+    def _on_sni(self, connection: ssl.SSLObject, _: str | None, __: object) -> None:
+        stamp = self._read_mtimes()
+        if stamp != self._file_mtimes:
             try:
-                self._newest = self._load()
+                self._current_context = self._load()
             # A certificate renewal may still be writing the files.
             except CertificateUnusable as error:
                 log.warning("%s; the former certificate is still used", error)
             else:
-                self._stamp = stamp
+                self._file_mtimes = stamp
                 log.info("the certificate was renewed")
-        connection.context = self._newest
+        connection.context = self._current_context
 
-    def _stamp_now(self) -> tuple[int, ...]:
+    def _read_mtimes(self) -> tuple[int, ...]:
         try:
             return tuple(path.stat().st_mtime_ns for path in self._files)
         except OSError:
@@ -324,7 +334,7 @@ class RenewedCertificate:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         try:
-            context.load_cert_chain(certificate, key, password=_no_password)
+            context.load_cert_chain(certificate, key, password=_reject_encrypted_key)
         except (OSError, ValueError) as error:
             reason = getattr(error, "strerror", None) or "it is not a PEM file"
             if isinstance(error, ssl.SSLError):
@@ -336,7 +346,7 @@ class RenewedCertificate:
         return context
 
 
-def _no_password() -> str:
+def _reject_encrypted_key() -> str:
     raise ValueError("the key is encrypted")
 
 
@@ -375,22 +385,24 @@ class Token:
                 f"not {len(token)}"
             )
         self._expected = f"Bearer {token}".encode() if token else b""
-        self._from_url = b"Basic " + base64.b64encode(f"token:{token}".encode())
+        self._expected_basic_auth = b"Basic " + base64.b64encode(
+            f"token:{token}".encode()
+        )
 
-    def refuse(self, request: web.BaseRequest) -> web.Response | None:
+    def unauthorized_response(self, request: web.BaseRequest) -> web.Response | None:
         """Return a 401 response if the request lacks a required token, else None."""
         if not self._expected or request.method == "OPTIONS":
             return None
         if request.path not in RPC_PATHS:
             return None
-        given = request.headers.get("authorization", "").encode(errors="replace")
-        forms = self._expected, self._from_url
-        if any(hmac.compare_digest(given, form) for form in forms):
+        credentials = request.headers.get("authorization", "").encode(errors="replace")
+        forms = self._expected, self._expected_basic_auth
+        if any(hmac.compare_digest(credentials, form) for form in forms):
             return None
-        words = (
+        message = (
             "this node requires a token: send the header Authorization: Bearer TOKEN"
         )
-        refused = refusal(401, words, UNAUTHORIZED)
+        refused = error_response(401, message, UNAUTHORIZED)
         refused.headers["WWW-Authenticate"] = "Bearer"
         return refused
 
@@ -398,12 +410,12 @@ class Token:
 FILE = "shop.json"
 MAX_BYTES = 64 * 1024
 MAX_NODES = 64
-_ORIGIN = re.compile(
+_ORIGIN_PATTERN = re.compile(
     r"(https?://(\[[0-9a-f:.]+\]|[\w.-]+)(?::[0-9]{1,5})?)/?", re.ASCII
 )
 
 
-class Siblings:
+class FallbackNodes:
     """The fallback nodes for this node's web pages. A page switches to one of them if
     this node fails.
 
@@ -416,12 +428,12 @@ class Siblings:
 
     def __init__(self, directory: Path | None) -> None:
         self._path = None if directory is None else directory / FILE
-        self._stamp = 0
+        self._file_mtime = 0
         self.origins: tuple[str, ...] = ()
         """The web origins of the other nodes in `shop.json`, validated so that they are
         safe to put into an HTTP header.
         """
-        self._near: frozenset[str] = frozenset()
+        self._local_origins: frozenset[str] = frozenset()
 
     def refresh(self) -> None:
         """Reload the node URLs from `shop.json` if that file has changed."""
@@ -431,25 +443,29 @@ class Siblings:
             stamp = os.stat(self._path).st_mtime_ns
         except OSError:
             stamp = 0
-        if stamp != self._stamp:
-            self._stamp = stamp
-            found = self._read() if stamp else []
-            self.origins = tuple(match[1] for match in found)
-            near = (match for match in found if is_loopback(match[2].strip("[]")))
-            self._near = frozenset(match[1] for match in near)
+        if stamp != self._file_mtime:
+            self._file_mtime = stamp
+            matches = self._read() if stamp else []
+            self.origins = tuple(match[1] for match in matches)
+            loopback_matches = (
+                match for match in matches if is_loopback(match[2].strip("[]"))
+            )
+            self._local_origins = frozenset(match[1] for match in loopback_matches)
 
-    def is_one(self, origin: str) -> bool:
+    def is_local_origin(self, origin: str) -> bool:
         """Return whether the web origin belongs to another node on this machine. Only
         the nodes listed in `shop.json` are considered.
         """
         self.refresh()
-        return origin.lower() in self._near
+        return origin.lower() in self._local_origins
 
     def _read(self) -> list[re.Match[str]]:
         assert self._path is not None
         try:
             nodes: Any = read_json(self._path, MAX_BYTES)["nodes"][:MAX_NODES]
-            found = [_ORIGIN.fullmatch(str(node["url"]).lower()) for node in nodes]
-        except (Unreadable, LookupError, TypeError):
+            matches = [
+                _ORIGIN_PATTERN.fullmatch(str(node["url"]).lower()) for node in nodes
+            ]
+        except (UnreadableInputError, LookupError, TypeError):
             return []  # The file is missing or invalid, so no other nodes are known.
-        return [match for match in found if match is not None]
+        return [match for match in matches if match is not None]

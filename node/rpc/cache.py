@@ -61,21 +61,21 @@ class ResponseCache:
         """
         self._chain = chain
         self._call = call
-        self._block: Hash32 | None = None
+        self._block_hash: Hash32 | None = None
         self._results: dict[CacheKey, bytes] = {}
         self._bytes = 0
 
-    def key(self, name: str, params: Any) -> CacheKey | None:
+    def cache_key(self, name: str, params: Any) -> CacheKey | None:
         """Return the cache key, or None if the result may change between blocks."""
-        if name not in CACHEABLE_METHODS or _may_be_pending(name, params):
+        if name not in CACHEABLE_METHODS or _may_use_pending_block(name, params):
             return None
         return name, orjson.dumps(params)
 
-    def find(self, key: CacheKey) -> bytes | None:
+    def lookup(self, key: CacheKey) -> bytes | None:
         """Return the cached, encoded result for the key, or None. An eth_call that is
         not cached is executed immediately if it is cheap enough.
         """
-        block = self.block()
+        block = self.current_block_hash()
         result, (name, params) = self._results.get(key), key
         if result is None and name == "eth_call" and len(params) <= MAX_INLINE_BYTES:
             result = self._call(params)
@@ -83,13 +83,13 @@ class ResponseCache:
                 self.store(key, result, block)
         return result
 
-    def block(self) -> Hash32:
+    def current_block_hash(self) -> Hash32:
         """Return the hash of the latest block. Clear the cache if that block has
         changed.
         """
         block = self._chain.head.digest
-        if block != self._block:
-            self._block, self._results, self._bytes = block, {}, 0
+        if block != self._block_hash:
+            self._block_hash, self._results, self._bytes = block, {}, 0
         return block
 
     def store(self, key: CacheKey, result: bytes, block: Hash32) -> None:
@@ -99,19 +99,26 @@ class ResponseCache:
         cached either, because the requested item may appear at any moment.
         """
         size = len(key[1]) + len(result)
-        is_current = block == self.block()
+        is_current = block == self.current_block_hash()
         if is_current and self._bytes + size <= MAX_CACHE_BYTES and result != b"null":
             if key not in self._results:
                 self._bytes += size
             self._results[key] = result
 
 
-def _may_be_pending(name: str, params: Any) -> bool:
-    at = CACHEABLE_METHODS[name]
-    if at is None or not isinstance(params, list) or len(params) <= at:
+def _may_use_pending_block(name: str, params: Any) -> bool:
+    block_param_index = CACHEABLE_METHODS[name]
+    if (
+        block_param_index is None
+        or not isinstance(params, list)
+        or len(params) <= block_param_index
+    ):
         return False
     try:
-        return params[at] is not None and parse_block_id(params[at], name) == PENDING
+        return (
+            params[block_param_index] is not None
+            and parse_block_id(params[block_param_index], name) == PENDING
+        )
     except RpcError:
         # Bypass the cache, so that the handler reports the invalid block id.
         return True

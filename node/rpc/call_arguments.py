@@ -1,8 +1,8 @@
 """Parses the arguments of eth_call and related methods: the call, its block, gas price,
 limits, and state and block overrides.
 
-    asked = await prepare(chain, limits, request, block_id, overrides)
-    result = await chain.blocking(lambda: asked.view.call(*asked.arguments))
+    asked = await prepare_call(chain, limits, request, block_id, overrides)
+    result = await chain.run_blocking(lambda: asked.view.call(*asked.arguments))
 
 Sources: go-ethereum internal/ethapi/transaction_args.go (CallDefaults, ToMessage) and
 internal/ethapi/override/override.go; execution-apis, the examples of eth_simulateV1.
@@ -48,51 +48,59 @@ from chandlery.node.rpc.params import (
     parse_slot,
 )
 
-BLOB_TYPE = (3, "0x3", "0x03")
-HASHES = "blobVersionedHashes"
-BLOB_FEE = "maxFeePerBlobGas"
-SIDECAR = ("blobs", "commitments", "proofs")
-PLAIN_STEPS = TracerConfig("", {"disableStack": True, "disableStorage": True})
+BLOB_TYPE_VALUES = (3, "0x3", "0x03")
+BLOB_HASHES_FIELD = "blobVersionedHashes"
+BLOB_FEE_FIELD = "maxFeePerBlobGas"
+SIDECAR_FIELDS = ("blobs", "commitments", "proofs")
+OPCODE_TRACER = TracerConfig("", {"disableStack": True, "disableStorage": True})
 
 
 def refuse_blobs(request: Mapping[str, Any]) -> None:
     """Raise RpcError for a transaction object that asks for a blob transaction."""
-    has_blobs = any(request.get(name) is not None for name in (HASHES, *SIDECAR))
-    if has_blobs or request.get("type") in BLOB_TYPE:
-        raise _unsupported("it has blobs (EIP-4844), and this chain has none")
+    has_blobs = any(
+        request.get(name) is not None for name in (BLOB_HASHES_FIELD, *SIDECAR_FIELDS)
+    )
+    if has_blobs or request.get("type") in BLOB_TYPE_VALUES:
+        raise _unsupported_type_error(
+            "it has blobs (EIP-4844), and this chain has none"
+        )
 
 
 def with_blobs(call: Call, request: Mapping[str, Any]) -> Call:
     """Return the call with the request's blob hashes and blob fee, for chains that
     support blobs. Raises RpcError.
     """
-    if request.get(HASHES) is None:
-        names_blobs(request)
+    if request.get(BLOB_HASHES_FIELD) is None:
+        has_blob_hashes(request)
         return call
     if call.authorizations:
         raise invalid_params("a transaction has blobs or an authorizationList")
-    fee = _quantity_or(request.get(BLOB_FEE), BLOB_FEE, MAX_FEE_WEI)
-    return replace(call, blob_hashes=_blob_hashes(request[HASHES]), blob_fee=fee)
+    fee = _parse_quantity_or_zero(
+        request.get(BLOB_FEE_FIELD), BLOB_FEE_FIELD, MAX_FEE_WEI
+    )
+    return replace(
+        call, blob_hashes=_blob_hashes(request[BLOB_HASHES_FIELD]), blob_fee=fee
+    )
 
 
-def _blob_hashes(given: Any) -> tuple[Hash32, ...]:
-    if not isinstance(given, list):
-        raise invalid_params(f"invalid {HASHES}: expected a list of hashes")
-    return tuple(parse_hash(each, HASHES) for each in given)
+def _blob_hashes(value: Any) -> tuple[Hash32, ...]:
+    if not isinstance(value, list):
+        raise invalid_params(f"invalid {BLOB_HASHES_FIELD}: expected a list of hashes")
+    return tuple(parse_hash(each, BLOB_HASHES_FIELD) for each in value)
 
 
-def names_blobs(request: Mapping[str, Any]) -> bool:
+def has_blob_hashes(request: Mapping[str, Any]) -> bool:
     """Return whether the transaction object lists any blob hashes (EIP-4844). Raise
     RpcError if the hashes are invalid or if it includes the blobs themselves.
     """
-    for name in SIDECAR:
+    for name in SIDECAR_FIELDS:
         if request.get(name) is not None:
             raise server_error(f'"{name}" is not supported for this RPC method')
-    hashes = request.get(HASHES)
+    hashes = request.get(BLOB_HASHES_FIELD)
     return hashes is not None and bool(_blob_hashes(hashes))
 
 
-def refuse_if_seen(
+def refuse_if_uses_blobhash(
     view: StateView,
     call: Call,
     env: BlockEnv,
@@ -104,20 +112,20 @@ def refuse_if_seen(
     in a request, which is only safe if the call never reads them.
     """
     try:
-        steps = view.trace_call(call, env, overrides, PLAIN_STEPS)["structLogs"]
+        steps = view.trace_call(call, env, overrides, OPCODE_TRACER)["structLogs"]
     except ValueError as error:
         raise server_error(str(error)) from None
     if any(step["op"] == "BLOBHASH" for step in steps):
-        raise _unsupported(
+        raise _unsupported_type_error(
             "the call asks for blobs (EIP-4844), and this chain has none"
         )
 
 
-def _unsupported(why: str) -> RpcError:
-    return server_error(f"transaction type not supported: {why}")
+def _unsupported_type_error(reason: str) -> RpcError:
+    return server_error(f"transaction type not supported: {reason}")
 
 
-MOVED_TO_ITSELF = -38022
+PRECOMPILE_MOVED_TO_ITSELF = -38022
 PRECOMPILES = frozenset(Address(bytes(19) + bytes((at,))) for at in range(1, 18))
 P256VERIFY = Address((0x100).to_bytes(20, "big"))
 """The address of the P256VERIFY precompile, which exists from the Osaka hard fork on.
@@ -132,9 +140,9 @@ def parse_overrides(raw: Mapping[str, Any]) -> dict[Address, AccountOverride]:
     for change in raw.values():
         if not isinstance(change, dict):
             raise invalid_params("invalid state override: expected an object")
-    moves = _moves(raw)
+    moves = _parse_precompile_moves(raw)
     overrides = {
-        parse_address(at, "override address"): _account(at, change)
+        parse_address(at, "override address"): _parse_account_override(at, change)
         for at, change in raw.items()
     }
     return overrides | {
@@ -142,23 +150,23 @@ def parse_overrides(raw: Mapping[str, Any]) -> dict[Address, AccountOverride]:
     }
 
 
-def _account(at: str, change: Mapping[str, Any]) -> AccountOverride:
+def _parse_account_override(label: str, change: Mapping[str, Any]) -> AccountOverride:
     state, difference = change.get("state"), change.get("stateDiff")
     if state is not None and difference is not None:
-        raise server_error(f"account {at} has both 'state' and 'stateDiff'")
-    code = _given(change, "code", parse_data)
+        raise server_error(f"account {label} has both 'state' and 'stateDiff'")
+    code = _parse_optional(change, "code", parse_data)
     is_replaced = code is not None or change.get("movePrecompileToAddress") is not None
     return AccountOverride(
-        balance=_given(change, "balance", parse_quantity),
-        nonce=_given(change, "nonce", _parse_uint64),
+        balance=_parse_optional(change, "balance", parse_quantity),
+        nonce=_parse_optional(change, "nonce", _parse_uint64),
         code=code,
-        state=None if state is None else _slots(state),
-        state_diff={} if difference is None else _slots(difference),
+        state=None if state is None else _parse_slots(state),
+        state_diff={} if difference is None else _parse_slots(difference),
         precompile=ZERO_ADDRESS if is_replaced else None,
     )
 
 
-def _given(change: Mapping[str, Any], name: str, parse: Any) -> Any:
+def _parse_optional(change: Mapping[str, Any], name: str, parse: Any) -> Any:
     value = change.get(name)
     return None if value is None else parse(value, name)
 
@@ -167,7 +175,7 @@ def _parse_uint64(value: Any, name: str) -> int:
     return parse_quantity(value, name, MAX_UINT64)
 
 
-def _slots(raw: Any) -> dict[int, int]:
+def _parse_slots(raw: Any) -> dict[int, int]:
     if not isinstance(raw, dict):
         raise invalid_params("invalid state override: storage is an object")
     return {
@@ -176,27 +184,27 @@ def _slots(raw: Any) -> dict[int, int]:
     }
 
 
-def _moves(accounts: Mapping[str, Any]) -> dict[Address, Address]:
+def _parse_precompile_moves(accounts: Mapping[str, Any]) -> dict[Address, Address]:
     """Parse the `movePrecompileToAddress` overrides into {destination: precompile}. If
     two precompiles have the same destination, the last one wins. Raises RpcError.
     """
     overridden = {parse_address(at, "override address") for at in accounts}
     moves: dict[Address, Address] = {}
-    for at, change in accounts.items():
-        given = change.get("movePrecompileToAddress")
-        if given is None:
+    for address, change in accounts.items():
+        destination = change.get("movePrecompileToAddress")
+        if destination is None:
             continue
-        source = parse_address(at, "override address")
-        target = parse_address(given, "movePrecompileToAddress")
+        source = parse_address(address, "override address")
+        target = parse_address(destination, "movePrecompileToAddress")
         if source not in {*PRECOMPILES, P256VERIFY}:
-            named = to_checksum_address(source)
-            raise server_error(f"account {named} is not a precompile")
+            source_text = to_checksum_address(source)
+            raise server_error(f"account {source_text} is not a precompile")
         if target == source:
             message = f"account 0x{source.hex()} is moved to itself"
-            raise RpcError(MOVED_TO_ITSELF, message)
+            raise RpcError(PRECOMPILE_MOVED_TO_ITSELF, message)
         if target in overridden:
-            named = to_checksum_address(target)
-            raise server_error(f"account {named} is already overridden")
+            source_text = to_checksum_address(target)
+            raise server_error(f"account {source_text} is already overridden")
         moves[target] = source
     return moves
 
@@ -210,8 +218,8 @@ def override_env(env: BlockEnv, raw: Mapping[str, Any]) -> BlockEnv:
         return env
     for name in ("beaconRoot", "withdrawals"):
         if raw.get(name) is not None:
-            words = f'block override "{name}" is not supported for this RPC method'
-            raise server_error(words)
+            message = f'block override "{name}" is not supported for this RPC method'
+            raise server_error(message)
     changes: dict[str, Any] = {}
     for name, field, parse in (
         ("number", "number", _parse_uint64),
@@ -229,7 +237,7 @@ def override_env(env: BlockEnv, raw: Mapping[str, Any]) -> BlockEnv:
     return replace(env, **changes)
 
 
-FEES = ("maxFeePerGas", "maxPriorityFeePerGas")
+EIP1559_FEE_FIELDS = ("maxFeePerGas", "maxPriorityFeePerGas")
 """The fee fields of EIP-1559; legacy requests have gasPrice."""
 
 
@@ -264,7 +272,7 @@ calls would block the event loop for almost a second.
 """
 
 
-async def prepare(
+async def prepare_call(
     chain: Chain,
     limits: CallLimits,
     request: Mapping[str, Any],
@@ -277,29 +285,31 @@ async def prepare(
     runs as if it were the sender's next transaction. `overrides` is the pair (state
     overrides, block overrides). Raises RpcError.
     """
-    check_chain(chain.chain_id, request)
+    check_chain_id(chain.chain_id, request)
 
     def parse() -> tuple[Call, dict[Address, AccountOverride]]:
         call = parse_call(request, limits.gas, limits.time_ms)
         return call, parse_overrides(overrides[0])
 
     is_large = len(orjson.dumps((request, overrides[0]))) > MAX_INLINE_PARSE_BYTES
-    call, changes = await chain.blocking(parse) if is_large else parse()
+    call, changes = await chain.run_blocking(parse) if is_large else parse()
     if block_id is None:
-        env, view = await chain.state_to_come(call.sender)
+        env, view = await chain.next_state_for(call.sender)
     else:
         header, view = await chain.state_at(block_id)
-        env = BlockEnv.of(header)
+        env = BlockEnv.from_header(header)
     env = override_env(env, overrides[1])
     if chain.has_blobs:
         call = with_blobs(call, request)
-    asked = PreparedCall(view, at_price(call, request, env), env, changes)
-    if not chain.has_blobs and names_blobs(request):
-        await chain.blocking(lambda: refuse_if_seen(*asked))
-    return asked
+    prepared_call = PreparedCall(
+        view, with_effective_gas_price(call, request, env), env, changes
+    )
+    if not chain.has_blobs and has_blob_hashes(request):
+        await chain.run_blocking(lambda: refuse_if_uses_blobhash(*prepared_call))
+    return prepared_call
 
 
-def check_chain(own_id: int, request: Mapping[str, Any]) -> None:
+def check_chain_id(own_id: int, request: Mapping[str, Any]) -> None:
     """Raise RpcError for a transaction object that is for another chain."""
     if request.get("chainId") is None:
         return
@@ -310,15 +320,17 @@ def check_chain(own_id: int, request: Mapping[str, Any]) -> None:
         )
 
 
-def at_price(call: Call, request: Mapping[str, Any], env: BlockEnv) -> Call:
+def with_effective_gas_price(
+    call: Call, request: Mapping[str, Any], env: BlockEnv
+) -> Call:
     """Return the call with its effective gas price: base fee plus tip, capped at
     maxFeePerGas. Without maxFeePerGas the call is unchanged. Raises RpcError.
     """
     if request.get("maxFeePerGas") is None:
         return call
-    given = request.get("maxPriorityFeePerGas")
+    tip_field = request.get("maxPriorityFeePerGas")
     name = "maxPriorityFeePerGas"
-    tip = 0 if given is None else parse_quantity(given, name, MAX_FEE_WEI)
+    tip = 0 if tip_field is None else parse_quantity(tip_field, name, MAX_FEE_WEI)
     if tip > call.gas_price:
         raise server_error(
             "max priority fee per gas higher than max fee per gas: "
@@ -336,45 +348,45 @@ def parse_call(
     request: Mapping[str, Any], gas_cap: int, time_ms: int = CALL_TIME_MS
 ) -> Call:
     """Parse the transaction object of eth_call. Raises RpcError."""
-    given = [
+    data_fields = [
         request[name] for name in ("input", "data") if request.get(name) is not None
     ]
-    data = parse_data(given[0], "input") if given else b""
-    if len(given) == 2 and parse_data(given[1], "data") != data:
+    data = parse_data(data_fields[0], "input") if data_fields else b""
+    if len(data_fields) == 2 and parse_data(data_fields[1], "data") != data:
         raise invalid_params('both "data" and "input" are set and not equal')
     price = request.get("gasPrice")
     if price is None:
         price = request.get("maxFeePerGas")
-    elif any(request.get(name) is not None for name in FEES):
+    elif any(request.get(name) is not None for name in EIP1559_FEE_FIELDS):
         raise server_error(
             "both gasPrice and (maxFeePerGas or maxPriorityFeePerGas) specified"
         )
     gas = request.get("gas")
     to = request.get("to")
     return Call(
-        sender=_address_or(request.get("from"), "from") or ZERO_ADDRESS,
-        to=_address_or(to, "to"),
+        sender=_parse_optional_address(request.get("from"), "from") or ZERO_ADDRESS,
+        to=_parse_optional_address(to, "to"),
         data=data,
-        value=_quantity_or(request.get("value"), "value"),
+        value=_parse_quantity_or_zero(request.get("value"), "value"),
         gas=gas_cap
         if gas is None
         else min(parse_quantity(gas, "gas", MAX_UINT64), gas_cap),
-        gas_price=_quantity_or(price, "gasPrice", MAX_FEE_WEI),
-        access_list=_access_list(request.get("accessList")),
-        authorizations=_authorizations(request.get("authorizationList")),
+        gas_price=_parse_quantity_or_zero(price, "gasPrice", MAX_FEE_WEI),
+        access_list=_parse_access_list(request.get("accessList")),
+        authorizations=_parse_authorizations(request.get("authorizationList")),
         time_ms=time_ms,
     )
 
 
-def _address_or(value: Any, name: str) -> Address | None:
+def _parse_optional_address(value: Any, name: str) -> Address | None:
     return None if value in (None, "") else parse_address(value, name)
 
 
-def _quantity_or(value: Any, name: str, most: int = MAX_UINT256) -> int:
-    return 0 if value is None else parse_quantity(value, name, most)
+def _parse_quantity_or_zero(value: Any, name: str, maximum: int = MAX_UINT256) -> int:
+    return 0 if value is None else parse_quantity(value, name, maximum)
 
 
-def _access_list(raw: Any) -> tuple[tuple[Address, tuple[int, ...]], ...]:
+def _parse_access_list(raw: Any) -> tuple[tuple[Address, tuple[int, ...]], ...]:
     if raw is None:
         return ()
     try:
@@ -389,7 +401,7 @@ def _access_list(raw: Any) -> tuple[tuple[Address, tuple[int, ...]], ...]:
         raise invalid_params("invalid accessList") from None
 
 
-def _authorizations(raw: Any) -> tuple[bytes, ...]:
+def _parse_authorizations(raw: Any) -> tuple[bytes, ...]:
     if raw is None:
         return ()
     try:
@@ -422,10 +434,12 @@ def raise_on_failure(result: CallResult) -> None:
     """Raise geth's error if the call failed."""
     if not result.error:
         return
-    raise reverted(result) if result.error == "revert" else server_error(result.error)
+    raise (
+        revert_error(result) if result.error == "revert" else server_error(result.error)
+    )
 
 
-def reverted(result: CallResult) -> RpcError:
+def revert_error(result: CallResult) -> RpcError:
     """Return geth's error for a reverted call, with the revert reason if present."""
     reason = revert_reason(result.output)
     message = f"execution reverted: {reason}" if reason else "execution reverted"

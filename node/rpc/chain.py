@@ -2,11 +2,11 @@
 
     balance = await chain.read_state(block_id, lambda view: view.balance(account))
     header, view = await chain.state_at(block_id)
-    result = await chain.blocking(lambda: view.call(call, env, {}))
+    result = await chain.run_blocking(lambda: view.call(call, env, {}))
 
 Each kind of chain, such as a network node or a development chain, implements the
 abstract methods. Reading blocks or state may involve network I/O, so do it in a
-function passed to `read` or `blocking`. Missing blocks and states are reported with
+function passed to `read` or `run_blocking`. Missing blocks and states are reported with
 geth's error messages.
 """
 
@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 from chandlery.node.chain.block import Block, Header, HeaderRules
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT, read_validators
-from chandlery.node.chain.hardforks import BlobRules, ForkAt, fork_at
+from chandlery.node.chain.hardforks import BlobRules, ForkActivation, fork_at
 from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.driver.heads import BlockAndReceipts, Topic
 from chandlery.node.execution.executor import (
@@ -33,9 +33,9 @@ from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.errors import RpcError, server_error
 from chandlery.node.rpc.params import PENDING, BlockId
 from chandlery.node.txpool.pool import TxPool
-from chandlery.node.txpool.queues import Dropped, Entry
+from chandlery.node.txpool.queues import DroppedTransaction, PoolEntry
 
-MAX_RUN_FIRST = 50
+MAX_PENDING_BEFORE_ESTIMATE = 50
 """Before a gas estimate, the node may execute the pending transactions in its pool. It
 does so only if the pool holds at most this many. Without the limit, a burst of
 thousands of estimates would take quadratic time.
@@ -47,7 +47,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Pending:
+class PendingBlock:
     """A preview of the next block, built from the transaction pool, and its resulting
     state.
     """
@@ -56,10 +56,10 @@ class Pending:
     view: StateView
 
     @classmethod
-    def of(cls, built: BuiltBlock, view: StateView) -> "Pending":
+    def from_built(cls, built: BuiltBlock, view: StateView) -> "PendingBlock":
         """Create the pending block from the result of `StateView.build`."""
-        made = Block.decode(built.block)
-        return cls(BlockAndReceipts(made, built.executed.receipts), view)
+        decoded = Block.decode(built.block)
+        return cls(BlockAndReceipts(decoded, built.executed.receipts), view)
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +107,7 @@ class Chain(ABC):
 
     @property
     @abstractmethod
-    def forks(self) -> Sequence[ForkAt]:
+    def forks(self) -> Sequence[ForkActivation]:
         """The past and scheduled hard forks with their activation heights."""
 
     @property
@@ -131,15 +131,15 @@ class Chain(ABC):
         """Return the environment of the next block if it were built now."""
 
     @abstractmethod
-    def made(self, number: int) -> BlockAndReceipts | None:
+    def block_and_receipts(self, number: int) -> BlockAndReceipts | None:
         """Return the block and receipts at a height, or None if absent or pruned."""
 
     @abstractmethod
-    def number_of(self, digest: Hash32) -> int | None:
+    def block_number_by_hash(self, digest: Hash32) -> int | None:
         """Return the height of the final block with this hash, or None."""
 
     @abstractmethod
-    def locate(self, transaction_hash: Hash32) -> tuple[int, int] | None:
+    def locate_transaction(self, transaction_hash: Hash32) -> tuple[int, int] | None:
         """Return the block height and index of an included transaction, or None."""
 
     @abstractmethod
@@ -149,7 +149,7 @@ class Chain(ABC):
         """
 
     @abstractmethod
-    def blocking(self, work: Callable[[], T]) -> Awaitable[T]:
+    def run_blocking(self, work: Callable[[], T]) -> Awaitable[T]:
         """Run slow work off the event loop."""
 
     @abstractmethod
@@ -159,7 +159,7 @@ class Chain(ABC):
         """
 
     @abstractmethod
-    def pending(self) -> Awaitable[Pending]:
+    def pending(self) -> Awaitable[PendingBlock]:
         """Return a preview of the next block, made by executing the pool's transactions
         on the latest state.
         """
@@ -206,12 +206,12 @@ class Chain(ABC):
         """
         return self.read(work)
 
-    def scan(self, work: Callable[[], T]) -> Awaitable[T]:
+    def run_scan(self, work: Callable[[], T]) -> Awaitable[T]:
         """Run an expensive query, such as a log scan or a trace, off the event loop. A
         network node limits these queries separately, so that they cannot starve
         eth_call requests.
         """
-        return self.blocking(work)
+        return self.run_blocking(work)
 
     @property
     def oldest(self) -> int:
@@ -232,22 +232,22 @@ class Chain(ABC):
 
     def block(self, number: int) -> Block | None:
         """Return the block at a height without its receipts, or None."""
-        found = self.made(number)
-        return None if found is None else found.block
+        stored_block = self.block_and_receipts(number)
+        return None if stored_block is None else stored_block.block
 
     def stored_header(self, number: int) -> Header | None:
         """Return the header at a height, without loading the block where possible."""
         block = self.block(number)
         return None if block is None else block.header
 
-    def senders(self, raws: Sequence[bytes]) -> list[Address]:
+    def recover_senders(self, raws: Sequence[bytes]) -> list[Address]:
         """Recover the senders of raw transactions from their signatures. This is a
         blocking, CPU-bound call.
         """
-        found = self.executor.recover(raws)
-        if any(isinstance(info, TxError) for info in found):
+        recovered = self.executor.recover_senders(raws)
+        if any(isinstance(info, TxError) for info in recovered):
             raise ValueError("a final block holds a transaction that has no sender")
-        return [info.sender for info in found if not isinstance(info, TxError)]
+        return [info.sender for info in recovered if not isinstance(info, TxError)]
 
     def validators(self, number: int) -> tuple[Address, ...]:
         """Return the validators that sign the block after block `number`."""
@@ -264,17 +264,17 @@ class Chain(ABC):
         if not excess_gas:
             return 1
         height = self.head.number + 1 if number is None else number
-        return BlobRules.of(fork_at(self.forks, height)).base_fee(excess_gas)
+        return BlobRules.for_fork(fork_at(self.forks, height)).base_fee(excess_gas)
 
     # -- Finding blocks by tag, number or hash
 
-    def height_of(self, block_id: BlockId) -> int | None:
+    def resolve_height(self, block_id: BlockId) -> int | None:
         """Return a block's height, or None if it is pending or does not exist.
 
         The tags latest, safe and finalized are equivalent, because there are no reorgs.
         """
         if block_id.digest is not None:
-            return self.number_of(block_id.digest)
+            return self.block_number_by_hash(block_id.digest)
         if block_id.tag == "earliest":
             return 0
         if block_id.tag == "pending":
@@ -286,12 +286,12 @@ class Chain(ABC):
 
     def require_block(self, block_id: BlockId) -> Block:
         """Return the block, or raise RpcError if it does not exist."""
-        number = self.height_of(block_id)
+        number = self.resolve_height(block_id)
         block = None if number is None else self.block(number)
         if block is None:
             if number is not None:
                 self.check_not_pruned(number)
-            raise _not_found(block_id)
+            raise _header_not_found_error(block_id)
         return block
 
     def state_after(self, header: Header) -> StateView:
@@ -309,35 +309,41 @@ class Chain(ABC):
                 "all)",
             ) from None
 
-    async def head_at(self, block_id: BlockId) -> BlockAndReceipts | None:
+    async def find_block(self, block_id: BlockId) -> BlockAndReceipts | None:
         """Return a block with its receipts, or None if it does not exist. The pending
         tag is supported. Raises RpcError.
         """
         if block_id.tag == "pending":
             return (await self.pending()).head
-        return await self.read(lambda: self._find(block_id))
+        return await self.read(lambda: self._lookup_block(block_id))
 
-    def _find(self, block_id: BlockId) -> BlockAndReceipts | None:
-        number = self.height_of(block_id)
-        return None if number is None else self.made(number)
+    def _lookup_block(self, block_id: BlockId) -> BlockAndReceipts | None:
+        number = self.resolve_height(block_id)
+        return None if number is None else self.block_and_receipts(number)
 
-    async def block_with(
+    async def block_containing(
         self, transaction_hash: Hash32
     ) -> tuple[BlockAndReceipts, int] | None:
         """Return the block that contains a transaction and its index there, or None."""
-        return await self.read(lambda: self._with(transaction_hash))
+        return await self.read(lambda: self._lookup_containing_block(transaction_hash))
 
-    def _with(self, transaction_hash: Hash32) -> tuple[BlockAndReceipts, int] | None:
-        place = self.locate(transaction_hash)
-        found = self.made(place[0]) if place else None
-        return None if place is None or found is None else (found, place[1])
+    def _lookup_containing_block(
+        self, transaction_hash: Hash32
+    ) -> tuple[BlockAndReceipts, int] | None:
+        location = self.locate_transaction(transaction_hash)
+        stored_block = self.block_and_receipts(location[0]) if location else None
+        return (
+            None
+            if location is None or stored_block is None
+            else (stored_block, location[1])
+        )
 
-    async def require_head(self, block_id: BlockId) -> BlockAndReceipts:
+    async def require_block_and_receipts(self, block_id: BlockId) -> BlockAndReceipts:
         """Return a block with its receipts, or raise RpcError if it does not exist."""
-        found = await self.head_at(block_id)
-        if found is None:
-            raise _not_found(block_id)
-        return found
+        block_head = await self.find_block(block_id)
+        if block_head is None:
+            raise _header_not_found_error(block_id)
+        return block_head
 
     async def state_at(self, block_id: BlockId) -> tuple[Header, StateView]:
         """Return a block's header and the state after that block. The `pending` tag is
@@ -353,21 +359,21 @@ class Chain(ABC):
         header = self.require_block(block_id).header
         return header, self.state_after(header)
 
-    async def state_to_come(self, sender: Address) -> tuple[BlockEnv, StateView]:
+    async def next_state_for(self, sender: Address) -> tuple[BlockEnv, StateView]:
         """Return the block environment and the state for the sender's next transaction.
 
         The state may include the effects of the pool's pending transactions. They are
         included if the sender has a pending transaction and the pool holds at most
-        MAX_RUN_FIRST transactions.
+        MAX_PENDING_BEFORE_ESTIMATE transactions.
         """
-        if self.may_wait_for(sender):
+        if self.should_run_pending_first(sender):
             header, view = await self.state_at(PENDING)
-            return BlockEnv.of(header), view
+            return BlockEnv.from_header(header), view
         return self.next_env(), self.state_after(self.head)
 
     # -- The transaction pool
 
-    def pooled(self, transaction_hash: Hash32) -> PooledTransaction | None:
+    def pooled_transaction(self, transaction_hash: Hash32) -> PooledTransaction | None:
         """Return the transaction from the pool, or None if it is not there."""
         entry = self.pool.get(transaction_hash)
         if entry is None:
@@ -376,31 +382,33 @@ class Chain(ABC):
         is_executable = ready_end is not None and entry.info.nonce < ready_end
         return PooledTransaction(entry.info, entry.raw, is_executable)
 
-    def dropped(self, transaction_hash: Hash32) -> Dropped | None:
+    def drop_record(self, transaction_hash: Hash32) -> DroppedTransaction | None:
         """Return why a transaction recently left the pool without being included."""
         return self.pool.drops.get(transaction_hash)
 
     def pool_content(self) -> list[PooledTransaction]:
         """Return all transactions in the pool, executable ones first."""
         content = self.pool.content()
-        return _rows(content.pending, True) + _rows(content.queued, False)
+        return _pooled_transactions(content.pending, True) + _pooled_transactions(
+            content.queued, False
+        )
 
-    def may_wait_for(self, sender: Address) -> bool:
+    def should_run_pending_first(self, sender: Address) -> bool:
         """Return whether to execute the pool's transactions before estimating gas for
         this sender.
 
         The result is True if the sender has a pending transaction and the pool holds at
-        most MAX_RUN_FIRST transactions.
+        most MAX_PENDING_BEFORE_ESTIMATE transactions.
         """
         is_waiting = self.pool.next_nonce(sender) is not None
-        return is_waiting and len(self.pool) <= MAX_RUN_FIRST
+        return is_waiting and len(self.pool) <= MAX_PENDING_BEFORE_ESTIMATE
 
     def next_nonce(self, sender: Address) -> int:
         """Return the sender's next nonce, counting its executable pending transactions.
         Raises RpcError.
         """
-        known = self.state_after(self.head).nonce(sender)
-        return max(known, self.pool.next_nonce(sender) or 0)
+        state_nonce = self.state_after(self.head).nonce(sender)
+        return max(state_nonce, self.pool.next_nonce(sender) or 0)
 
 
 def sync_progress(current: int, highest: int) -> dict[str, str]:
@@ -412,8 +420,8 @@ def sync_progress(current: int, highest: int) -> dict[str, str]:
     }
 
 
-def _rows(
-    groups: dict[Address, list[Entry]], executable: bool
+def _pooled_transactions(
+    groups: dict[Address, list[PoolEntry]], executable: bool
 ) -> list[PooledTransaction]:
     return [
         PooledTransaction(entry.info, entry.raw, executable)
@@ -422,6 +430,6 @@ def _rows(
     ]
 
 
-def _not_found(block_id: BlockId) -> RpcError:
+def _header_not_found_error(block_id: BlockId) -> RpcError:
     is_hash = block_id.digest is not None
     return server_error(f"header {'for hash ' if is_hash else ''}not found")

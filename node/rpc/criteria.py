@@ -12,30 +12,30 @@ from chandlery.node.chain.block import (
     BLOOM_BYTES,
     Block,
     Log,
-    bits_of,
+    bloom_mask,
     decode_receipt,
     log_count,
 )
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.errors import invalid_params
-from chandlery.node.rpc.formats import log_json, places_of
+from chandlery.node.rpc.formats import log_json, transaction_positions
 from chandlery.node.rpc.params import parse_address, parse_block_id, parse_hash
 
 MAX_ADDRESSES = 1_000
 MAX_TOPIC_CHOICES = 1_000
 MAX_TOPICS = 4
-NO_LOGS = bytes(BLOOM_BYTES)
-CACHED_CRITERIA = 64
-MAX_SEARCHED = 8
+EMPTY_BLOOM = bytes(BLOOM_BYTES)
+CRITERIA_CACHE_SIZE = 64
+MAX_RAW_SEARCH_TERMS = 8
 """Before receipts are decoded, their raw bytes are searched for a log filter's
 addresses and topics. This shortcut is used only for a list of at most this many
 addresses or topics.
 """
-REVERSED_RANGE = "invalid block range params"
+REVERSED_RANGE_MESSAGE = "invalid block range params"
 
 
 @dataclass(frozen=True, slots=True)
-class Criteria:
+class LogCriteria:
     """A log filter: the accepted addresses, and the accepted topics per position."""
 
     addresses: frozenset[Address]
@@ -56,36 +56,38 @@ class Criteria:
             for wanted, topic in zip(self.topics, log.topics, strict=False)
         )
 
-    def is_possible(self, bloom: bytes) -> bool:
+    def may_match_bloom(self, bloom: bytes) -> bool:
         """Return whether a block with this logs bloom may contain a matching log."""
-        if bloom == NO_LOGS:
+        if bloom == EMPTY_BLOOM:
             return False
         bits = int.from_bytes(bloom, "big")
-        return all(any(bits & own == own for own in group) for group in _masks(self))
+        return all(
+            any(bits & own == own for own in group) for group in _bloom_masks(self)
+        )
 
 
-@lru_cache(CACHED_CRITERIA)
-def _masks(criteria: Criteria) -> list[list[int]]:
+@lru_cache(CRITERIA_CACHE_SIZE)
+def _bloom_masks(criteria: LogCriteria) -> list[list[int]]:
     """Return the filter's Bloom bit masks: one list for its addresses and one for each
     topic position. A block can match only if its Bloom filter contains a mask from
     every list.
     """
     groups = (criteria.addresses, *criteria.topics)
-    return [[bits_of(item) for item in group] for group in groups if group]
+    return [[bloom_mask(item) for item in group] for group in groups if group]
 
 
 @dataclass(frozen=True, slots=True)
-class Watched:
+class LogFilter:
     """The criteria and optional block range of a log filter or subscription."""
 
-    criteria: Criteria
+    criteria: LogCriteria
     first: int | None = None
     last: int | None = None
 
     def __len__(self) -> int:
         return len(self.criteria)
 
-    def within(self, head: int) -> tuple[int, int]:
+    def block_range(self, head: int) -> tuple[int, int]:
         """Return the first and last block number of the filter's range.
 
         `head` is the latest block number. It is the default for both numbers, and the
@@ -94,7 +96,7 @@ class Watched:
         first = head if self.first is None else self.first
         return first, head if self.last is None else min(self.last, head)
 
-    def logs_of(
+    def matching_logs(
         self, block: Block, receipts: Iterable[bytes], are_removed: bool = False
     ) -> list[dict[str, Any]]:
         """Return the matching logs of a block that was added or reverted."""
@@ -102,44 +104,48 @@ class Watched:
         is_early = self.first is not None and number < self.first
         if is_early or (self.last is not None and number > self.last):
             return []
-        found = logs_of(block, receipts, self.criteria)
-        return [{**log, "removed": True} for log in found] if are_removed else found
+        matched_logs = matching_logs(block, receipts, self.criteria)
+        return (
+            [{**log, "removed": True} for log in matched_logs]
+            if are_removed
+            else matched_logs
+        )
 
 
-def parse_criteria(request: Mapping[str, Any]) -> Criteria:
+def parse_criteria(request: Mapping[str, Any]) -> LogCriteria:
     """Parse the addresses and topics of a filter object. Raises RpcError."""
     raw = request.get("address")
-    listed = raw if isinstance(raw, list) else [] if raw is None else [raw]
-    if len(listed) > MAX_ADDRESSES:
+    items = raw if isinstance(raw, list) else [] if raw is None else [raw]
+    if len(items) > MAX_ADDRESSES:
         raise invalid_params(f"at most {MAX_ADDRESSES} addresses")
     topics = request.get("topics") or []
     if not isinstance(topics, list) or len(topics) > MAX_TOPICS:
         raise invalid_params(f"invalid topics: at most {MAX_TOPICS} positions")
-    return Criteria(
-        frozenset(parse_address(item, "address") for item in listed),
-        tuple(_choices(choice) for choice in topics),
+    return LogCriteria(
+        frozenset(parse_address(item, "address") for item in items),
+        tuple(_parse_topic_choices(choice) for choice in topics),
     )
 
 
-def _choices(raw: Any) -> frozenset[Hash32]:
+def _parse_topic_choices(raw: Any) -> frozenset[Hash32]:
     """Parse the topics that a log filter accepts at one topic position. The empty set
     stands for the wildcard null, which matches any topic.
     """
-    listed = raw if isinstance(raw, list) else [raw]
-    if len(listed) > MAX_TOPIC_CHOICES:
+    items = raw if isinstance(raw, list) else [raw]
+    if len(items) > MAX_TOPIC_CHOICES:
         raise invalid_params(f"at most {MAX_TOPIC_CHOICES} topics per position")
-    found = [parse_hash(item, "topic") for item in listed if item is not None]
-    return frozenset(found if len(found) == len(listed) else ())
+    topics = [parse_hash(item, "topic") for item in items if item is not None]
+    return frozenset(topics if len(topics) == len(items) else ())
 
 
-def parse_watched(request: Mapping[str, Any], head: int) -> Watched:
+def parse_log_filter(request: Mapping[str, Any], head: int) -> LogFilter:
     """Parse the filter object of eth_subscribe or eth_newFilter. Raises RpcError."""
     is_ranged = check_range_or_hash(request)
-    first = _bound(request, "fromBlock") if is_ranged else None
-    last = _bound(request, "toBlock") if is_ranged else None
+    first = _parse_range_bound(request, "fromBlock") if is_ranged else None
+    last = _parse_range_bound(request, "toBlock") if is_ranged else None
     if last is not None and last < (head if first is None else first):
-        raise invalid_params(REVERSED_RANGE)
-    return Watched(parse_criteria(request), first, last)
+        raise invalid_params(REVERSED_RANGE_MESSAGE)
+    return LogFilter(parse_criteria(request), first, last)
 
 
 def check_range_or_hash(request: Mapping[str, Any]) -> bool:
@@ -156,7 +162,7 @@ def check_range_or_hash(request: Mapping[str, Any]) -> bool:
     )
 
 
-def _bound(request: Mapping[str, Any], name: str) -> int | None:
+def _parse_range_bound(request: Mapping[str, Any], name: str) -> int | None:
     """Return one end of a filter's block range, or None for the latest block."""
     value = request.get(name)
     if value is None:
@@ -167,30 +173,34 @@ def _bound(request: Mapping[str, Any], name: str) -> int | None:
     return 0 if block_id.tag == "earliest" else block_id.number
 
 
-def logs_of(
-    block: Block, receipts: Iterable[bytes], criteria: Criteria
+def matching_logs(
+    block: Block, receipts: Iterable[bytes], criteria: LogCriteria
 ) -> list[dict[str, Any]]:
     """Return the matching logs of a block in order."""
-    if not criteria.is_possible(block.header.logs_bloom):
+    if not criteria.may_match_bloom(block.header.logs_bloom):
         return []
     receipts = list(receipts)
     positions: Sequence[int] = range(len(receipts))
     # First discard the receipts whose raw bytes lack the wanted addresses or topics. A
     # substring search is much faster than decoding every receipt.
     for group in reversed((criteria.addresses, *criteria.topics)):
-        if 0 < len(group) <= MAX_SEARCHED:
-            found = {at for item in group for at in positions if item in receipts[at]}
-            positions = sorted(found)
+        if 0 < len(group) <= MAX_RAW_SEARCH_TERMS:
+            candidates = {
+                at for item in group for at in positions if item in receipts[at]
+            }
+            positions = sorted(candidates)
     if not positions:
         return []
     answer = []
-    hashes, places = block.transaction_hashes(), places_of(block)
+    hashes, tx_positions = block.transaction_hashes(), transaction_positions(block)
     index = counted = 0
     for position in positions:
         index += sum(map(log_count, receipts[counted:position]))
         counted = position + 1
         for log in decode_receipt(receipts[position]).logs:
             if criteria.is_match(log):
-                answer.append(log_json(log, hashes[position], places[position], index))
+                answer.append(
+                    log_json(log, hashes[position], tx_positions[position], index)
+                )
             index += 1
     return answer

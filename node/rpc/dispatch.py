@@ -5,7 +5,7 @@
 Every response is valid JSON-RPC. Unparseable input gives error -32700, and an invalid
 request gives -32600. An invalid request in a batch does not affect the others.
 Notifications (requests without an id) get no response. Parameters may be nested at
-most MAX_DEPTH levels deep, so handlers can safely use recursion.
+most MAX_NESTING_DEPTH levels deep, so handlers can safely use recursion.
 
 The requests of a batch run concurrently, with two exceptions. Requests for a method
 that has a `BulkHandler` are passed to that handler together. Requests for slow methods
@@ -23,7 +23,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 import orjson
 
-from chandlery.common.documents import MAX_DEPTH, is_deeper
+from chandlery.common.documents import MAX_NESTING_DEPTH, exceeds_nesting_depth
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.rpc.cache import CACHEABLE_METHODS, ResponseCache
 from chandlery.node.rpc.errors import (
@@ -33,7 +33,7 @@ from chandlery.node.rpc.errors import (
     INVALID_REQUEST,
     PARSE_ERROR,
     RpcError,
-    error_answer,
+    encode_error_response,
     invalid_params,
     method_not_found,
 )
@@ -46,15 +46,15 @@ BulkHandler: TypeAlias = Callable[[list[Any]], Awaitable[list[Any]]]
 """A handler that serves many requests for one method together. It takes a list with
 each request's parameters, and returns a list with each request's result or RpcError.
 """
-Proceed: TypeAlias = Callable[[], Awaitable[None]]
+YieldCallback: TypeAlias = Callable[[], Awaitable[None]]
 
 MAX_ID_CHARACTERS = 256
-BATCH_TIME_S = 30.0
+BATCH_TIME_LIMIT_S = 30.0
 MAX_BATCH_BYTES = 25_000_000
 """Maximum total size of the responses to one batch. This limit and the time limit
-BATCH_TIME_S are the same as in geth.
+BATCH_TIME_LIMIT_S are the same as in geth.
 """
-SLOW = frozenset(
+SLOW_METHODS = frozenset(
     {
         "eth_call",
         "eth_createAccessList",
@@ -64,8 +64,8 @@ SLOW = frozenset(
         "eth_simulateV1",
     }
 )
-ONE_BY_ONE = "one by one"
-MAX_VALUES = 100_000
+SEQUENTIAL_GROUP = "one by one"
+MAX_JSON_VALUES = 100_000
 """Maximum number of JSON values in one request or batch. The limit bounds memory: a
 value that takes two bytes as text can take seventy bytes once it is parsed.
 """
@@ -73,9 +73,9 @@ MAX_REFUSED_IDS = 10_000
 """Maximum number of error responses to an oversized batch. Each request in the batch
 gets its own error, up to this number.
 """
-STARTED_TOGETHER = 32
+MAX_STARTS_PER_ITERATION = 32
 """Maximum number of a batch's calls that start in one iteration of the event loop."""
-SLOW_BULK_CALLS = 32
+MAX_SLOW_BULK_CALLS = 32
 """Maximum number of slow requests, such as eth_call, that are passed to a handler in
 one group. The group must be small, because the handler blocks the event loop while it
 parses the requests.
@@ -86,7 +86,7 @@ orjson library cannot encode more than 254 levels.
 """
 
 
-class Summary(NamedTuple):
+class RequestSummary(NamedTuple):
     """The method names and request ids in a JSON-RPC request or batch. An invalid
     request is listed with an empty method name.
     """
@@ -96,18 +96,18 @@ class Summary(NamedTuple):
     """The ids of the requests that expect an answer."""
     is_batch: bool
 
-    def refusal(self, error: RpcError) -> bytes | None:
+    def error_response(self, error: RpcError) -> bytes | None:
         """Return an encoded response that fails every request with `error`. Return None
         if all requests are notifications, which get no response.
         """
-        answers = [_failure(request_id, error) for request_id in self.ids]
+        answers = [_error_response(request_id, error) for request_id in self.ids]
         if not answers:
             return None
         return _encode(answers if self.is_batch else answers[0])
 
 
 async def _never_wait() -> None:
-    """Do nothing. This is the default `proceed` callback of `Dispatcher.answer`."""
+    """Do nothing. This is the default `proceed` callback of `Dispatcher.handle`."""
 
 
 class Dispatcher:
@@ -123,8 +123,10 @@ class Dispatcher:
     ) -> None:
         self._methods = dict(methods)
         self.max_batch = max_batch
-        self._bulk = {n: each for n, each in (bulk or {}).items() if n in methods}
-        self.requests: dict[str, int] = {}
+        self._bulk_handlers = {
+            n: each for n, each in (bulk or {}).items() if n in methods
+        }
+        self.request_counts: dict[str, int] = {}
         """Requests answered, by method; a counter for the metrics."""
         self.cache: ResponseCache | None = None
         """The cache of results for the latest block. Set it only if the chain's state
@@ -146,24 +148,27 @@ class Dispatcher:
         """
         self._methods.update(methods)
         for name in methods:
-            self._bulk.pop(name, None)
+            self._bulk_handlers.pop(name, None)
 
-    def summarize(self, body: bytes) -> Summary:
+    def summarize(self, body: bytes) -> RequestSummary:
         """Return the methods and ids of a message, even if it is invalid."""
         if _has_too_many_values(body):
-            return _summary_by_edges(body)
+            return _summarize_oversized(body)
         try:
             message = orjson.loads(body)
         except ValueError:
             message = None
         if not isinstance(message, list) or not message:
-            return _summary_of([message], is_batch=False)
+            return _summarize_requests([message], is_batch=False)
         if len(message) > self.max_batch:
-            return _summary_of(message[:MAX_REFUSED_IDS], is_batch=True)
-        return _summary_of(message, is_batch=True)
+            return _summarize_requests(message[:MAX_REFUSED_IDS], is_batch=True)
+        return _summarize_requests(message, is_batch=True)
 
-    async def answer(
-        self, body: bytes, extra: Methods | None = None, proceed: Proceed = _never_wait
+    async def handle(
+        self,
+        body: bytes,
+        extra: Methods | None = None,
+        proceed: YieldCallback = _never_wait,
     ) -> bytes | None:
         """Return the response to an HTTP body or WebSocket message, or None if it holds
         only notifications.
@@ -173,77 +178,93 @@ class Dispatcher:
         work can run in between.
         """
         if _has_too_many_values(body):
-            words = f"more than {MAX_VALUES:,} values in {len(body):,} bytes"
-            return self.summarize(body).refusal(RpcError(INVALID_REQUEST, words))
+            message = f"more than {MAX_JSON_VALUES:,} values in {len(body):,} bytes"
+            return self.summarize(body).error_response(
+                RpcError(INVALID_REQUEST, message)
+            )
         try:
             request = orjson.loads(body)
         except ValueError as error:
-            return error_answer(PARSE_ERROR, f"parse error: {error}")
+            return encode_error_response(PARSE_ERROR, f"parse error: {error}")
         if not isinstance(request, list):
-            answer = self._cached(request) or await self._answer_one(request, extra)
+            answer = self._cached_response(request) or await self._handle_request(
+                request, extra
+            )
             return None if answer is None else _encode(answer)
         if not request:
-            return error_answer(INVALID_REQUEST, "empty batch")
+            return encode_error_response(INVALID_REQUEST, "empty batch")
         if len(request) > self.max_batch:
-            words = f"batch too large: {len(request)}, at most {self.max_batch}"
-            summary = _summary_of(request[:MAX_REFUSED_IDS], is_batch=True)
-            return summary.refusal(RpcError(INVALID_REQUEST, words))
+            message = f"batch too large: {len(request)}, at most {self.max_batch}"
+            summary = _summarize_requests(request[:MAX_REFUSED_IDS], is_batch=True)
+            return summary.error_response(RpcError(INVALID_REQUEST, message))
         batch = _Batch(request, extra, proceed)
-        await self._answer_batch(batch)
+        await self._handle_batch(batch)
         return join_responses(batch.responses)
 
     async def answer_calls(
-        self, body: bytes, calls: Sequence[int], extra: Methods | None, proceed: Proceed
+        self,
+        body: bytes,
+        calls: Sequence[int],
+        extra: Methods | None,
+        proceed: YieldCallback,
     ) -> list[bytes]:
         """Answer only the requests at the indices `calls` of a batch that `summarize`
         has parsed. Return one encoded response per index, empty for a notification.
         """
         batch = _Batch(_requests_at(body, calls), extra, proceed)
-        await self._answer_batch(batch)
+        await self._handle_batch(batch)
         return batch.responses
 
-    async def _answer_batch(self, batch: "_Batch") -> None:
+    async def _handle_batch(self, batch: "_Batch") -> None:
         groups: dict[str | int, list[int]] = {}
-        for at, request in enumerate(batch.requests):
+        for index, request in enumerate(batch.requests):
             await batch.proceed()
-            if (cached := self._cached(request)) is not None:
-                batch.put(at, cached)
+            if (cached := self._cached_response(request)) is not None:
+                batch.put(index, cached)
             else:
-                groups.setdefault(self._group_of(request) or at, []).append(at)
+                groups.setdefault(self._batch_group_key(request) or index, []).append(
+                    index
+                )
         # With only one group of requests, avoid the overhead of creating a task.
         if len(groups) == 1:
-            await self._answer_group(*groups.popitem(), batch)
+            await self._handle_group(*groups.popitem(), batch)
         elif groups:
             async with asyncio.TaskGroup() as tasks:
                 for number, (name, group) in enumerate(groups.items(), 1):
-                    tasks.create_task(self._answer_group(name, group, batch))
-                    if number % STARTED_TOGETHER == 0:
+                    tasks.create_task(self._handle_group(name, group, batch))
+                    if number % MAX_STARTS_PER_ITERATION == 0:
                         await asyncio.sleep(0)
                         await batch.proceed()
 
-    def _group_of(self, request: Any) -> str:
+    def _batch_group_key(self, request: Any) -> str:
         """Return a key that says how to run a request within its batch.
 
         - The method name: all requests for this method go to its handler together.
-        - ONE_BY_ONE: the request is slow, and runs in sequence with other slow
+        - SEQUENTIAL_GROUP: the request is slow, and runs in sequence with other slow
           requests.
         - "": the request runs independently.
         """
-        name = _method_of(request)
-        if name in self._bulk:
-            return _name_of(request)
-        return ONE_BY_ONE if _is_slow(name) else ""
+        name = _method_name(request)
+        if name in self._bulk_handlers:
+            return _valid_method_name(request)
+        return SEQUENTIAL_GROUP if _is_slow(name) else ""
 
-    async def _answer_group(
+    async def _handle_group(
         self, name: str | int, group: list[int], batch: "_Batch"
     ) -> None:
         """Answer the batch's requests whose indices are in `group`, a few at a time.
         Once the batch exceeds its time or size limit, the remaining requests get
         errors.
         """
-        is_bulk = isinstance(name, str) and name in self._bulk
-        size = 1 if not is_bulk else SLOW_BULK_CALLS if name in SLOW else len(group)
-        until_s = time.monotonic() + BATCH_TIME_S
+        is_bulk = isinstance(name, str) and name in self._bulk_handlers
+        size = (
+            1
+            if not is_bulk
+            else MAX_SLOW_BULK_CALLS
+            if name in SLOW_METHODS
+            else len(group)
+        )
+        until_s = time.monotonic() + BATCH_TIME_LIMIT_S
         for first in range(0, len(group), size):
             await batch.proceed()
             part = group[first : first + size]
@@ -252,84 +273,88 @@ class Dispatcher:
             elif batch.is_full:
                 batch.fail(part, RpcError(BATCH_TOO_LARGE, "response too large"))
             elif is_bulk:
-                await self._answer_bulk(str(name), part, batch)
+                await self._handle_bulk(str(name), part, batch)
             else:
                 request = batch.requests[part[0]]
-                batch.put(part[0], await self._answer_one(request, batch.extra))
+                batch.put(part[0], await self._handle_request(request, batch.extra))
 
-    async def _answer_bulk(self, name: str, part: list[int], batch: "_Batch") -> None:
+    async def _handle_bulk(self, name: str, part: list[int], batch: "_Batch") -> None:
         """Answer several valid requests for method `name` with a single call of its
         handler. `part` holds the requests' indices in the batch.
         """
-        self._count(name, len(part))
+        self._count_requests(name, len(part))
         requests = [batch.requests[at] for at in part]
-        block = self.cache.block() if self.cache else None
+        block = self.cache.current_block_hash() if self.cache else None
         try:
-            found = await self._bulk[name]([each.get("params") for each in requests])
+            results = await self._bulk_handlers[name](
+                [each.get("params") for each in requests]
+            )
         except Exception:
             # A bug in a handler must not close the client's connection.
             logger.exception("%s failed for %d requests", name, len(part))
             bug = RpcError(INTERNAL_ERROR, "internal error; see the node's log")
-            found = [bug] * len(part)
-        for at, request, result in zip(part, requests, found, strict=True):
-            stored = self._stored(name, request.get("params"), result, block)
+            results = [bug] * len(part)
+        for index, request, result in zip(part, requests, results, strict=True):
+            stored = self._cache_result(name, request.get("params"), result, block)
             if "id" in request:
-                batch.put(at, _result(request["id"], stored))
+                batch.put(index, _success_response(request["id"], stored))
 
-    async def _answer_one(
+    async def _handle_request(
         self, request: Any, extra: Methods | None
     ) -> dict[str, Any] | None:
         try:
-            request_id, name, params = _envelope(request)
+            request_id, name, params = _parse_envelope(request)
         except RpcError as error:
-            return _failure(_id_of(request), error)
+            return _error_response(_request_id(request), error)
         handler = self._methods.get(name) or (extra or {}).get(name)
-        self._count(name if handler else "unknown")
+        self._count_requests(name if handler else "unknown")
         try:
             if handler is None:
                 raise method_not_found(name)
             # Note the latest block before the handler runs. The result is cached only
             # if no new block arrives in the meantime.
-            block = self.cache.block() if self.cache else None
-            result = self._stored(name, params, await handler(params), block)
+            block = self.cache.current_block_hash() if self.cache else None
+            result = self._cache_result(name, params, await handler(params), block)
         except RpcError as error:
-            return _failure(request_id, error) if "id" in request else None
+            return _error_response(request_id, error) if "id" in request else None
         except Exception:
             # A bug in a handler must not stop the node or close the connection.
             logger.exception("%s failed", name)
             bug = RpcError(INTERNAL_ERROR, "internal error; see the node's log")
-            return _failure(request_id, bug) if "id" in request else None
-        return _result(request_id, result) if "id" in request else None
+            return _error_response(request_id, bug) if "id" in request else None
+        return _success_response(request_id, result) if "id" in request else None
 
-    def _cached(self, request: Any) -> dict[str, Any] | None:
+    def _cached_response(self, request: Any) -> dict[str, Any] | None:
         """Return the response to a request from the cache, or None on a cache miss."""
-        name = _method_of(request)
+        name = _method_name(request)
         if self.cache is None or name not in CACHEABLE_METHODS or "id" not in request:
             return None
         try:
-            request_id, _, params = _envelope(request)
+            request_id, _, params = _parse_envelope(request)
         except RpcError:
             return None
-        key = self.cache.key(name, params) if name in self._methods else None
-        result = key and self.cache.find(key)
+        key = self.cache.cache_key(name, params) if name in self._methods else None
+        result = key and self.cache.lookup(key)
         if not result:
             return None
-        self._count(name)
-        return _result(request_id, orjson.Fragment(result))
+        self._count_requests(name)
+        return _success_response(request_id, orjson.Fragment(result))
 
-    def _stored(self, name: str, params: Any, result: Any, block: Hash32 | None) -> Any:
+    def _cache_result(
+        self, name: str, params: Any, result: Any, block: Hash32 | None
+    ) -> Any:
         """Cache a method's result if it is cacheable, and return the result. A
         cacheable result is returned as encoded JSON, so that it is not encoded twice.
         """
-        key = self.cache and self.cache.key(name, params)
+        key = self.cache and self.cache.cache_key(name, params)
         if not (self.cache and key and block) or isinstance(result, RpcError):
             return result
         encoded = _encode(result)
         self.cache.store(key, encoded, block)
         return orjson.Fragment(encoded)
 
-    def _count(self, name: str, calls: int = 1) -> None:
-        self.requests[name] = self.requests.get(name, 0) + calls
+    def _count_requests(self, name: str, calls: int = 1) -> None:
+        self.request_counts[name] = self.request_counts.get(name, 0) + calls
 
 
 class _Batch:
@@ -338,24 +363,26 @@ class _Batch:
     """
 
     def __init__(
-        self, requests: list[Any], extra: Methods | None, proceed: Proceed
+        self, requests: list[Any], extra: Methods | None, proceed: YieldCallback
     ) -> None:
         self.requests = requests
         self.extra = extra
         self.proceed = proceed
         self.responses: list[bytes] = [b""] * len(requests)
-        self._bytes = 0
+        self._total_bytes = 0
 
     @property
     def is_full(self) -> bool:
         """Whether the responses have exceeded MAX_BATCH_BYTES."""
-        return self._bytes > MAX_BATCH_BYTES
+        return self._total_bytes > MAX_BATCH_BYTES
 
     def fail(self, part: list[int], error: RpcError) -> None:
         """Give an error response to the requests whose batch indices are in `part`."""
-        for at in part:
-            if _expects_answer(self.requests[at]):
-                self.responses[at] = _encode(_failure(_id_of(self.requests[at]), error))
+        for index in part:
+            if _expects_response(self.requests[index]):
+                self.responses[index] = _encode(
+                    _error_response(_request_id(self.requests[index]), error)
+                )
 
     def put(self, at: int, answer: dict[str, Any] | None) -> None:
         """Store the response to the request at index `at` of the batch. `answer` is
@@ -364,10 +391,10 @@ class _Batch:
         if answer is None:
             return
         part = _encode(answer)
-        self._bytes += len(part)
+        self._total_bytes += len(part)
         if self.is_full:
             error = RpcError(BATCH_TOO_LARGE, "response too large")
-            part = _encode(_failure(_id_of(self.requests[at]), error))
+            part = _encode(_error_response(_request_id(self.requests[at]), error))
         self.responses[at] = part
 
 
@@ -380,8 +407,8 @@ def refuse_calls(body: bytes, calls: Sequence[int], error: RpcError) -> list[byt
 
 def join_responses(responses: Iterable[bytes]) -> bytes | None:
     """Return the response to a batch, or None if it held only notifications."""
-    given = [response for response in responses if response]
-    return b"[" + b",".join(given) + b"]" if given else None
+    non_empty = [response for response in responses if response]
+    return b"[" + b",".join(non_empty) + b"]" if non_empty else None
 
 
 def _requests_at(body: bytes, calls: Sequence[int]) -> list[Any]:
@@ -389,15 +416,15 @@ def _requests_at(body: bytes, calls: Sequence[int]) -> list[Any]:
     return [requests[at] for at in calls]
 
 
-_SCALAR = rb'(?:"[^"\\]{0,256}"|-?[0-9]{1,18})'
-_MEMBER = rb'\s*"(?:jsonrpc|method)"\s*:\s*%b\s*' % _SCALAR
-_ID = rb'\s*"id"\s*:\s*(%b)\s*' % _SCALAR
-_LEADING_ID = re.compile(rb"\s*\[?\s*\{(?:%b,)*%b," % (_MEMBER, _ID))
-_TRAILING_ID = re.compile(rb",%b(?:,%b)*\}\s*\]?\s*\Z" % (_ID, _MEMBER))
+_SCALAR_PATTERN = rb'(?:"[^"\\]{0,256}"|-?[0-9]{1,18})'
+_MEMBER_PATTERN = rb'\s*"(?:jsonrpc|method)"\s*:\s*%b\s*' % _SCALAR_PATTERN
+_ID_PATTERN = rb'\s*"id"\s*:\s*(%b)\s*' % _SCALAR_PATTERN
+_LEADING_ID = re.compile(rb"\s*\[?\s*\{(?:%b,)*%b," % (_MEMBER_PATTERN, _ID_PATTERN))
+_TRAILING_ID = re.compile(rb",%b(?:,%b)*\}\s*\]?\s*\Z" % (_ID_PATTERN, _MEMBER_PATTERN))
 _EDGE_BYTES = 512
 
 
-def _summary_by_edges(body: bytes) -> Summary:
+def _summarize_oversized(body: bytes) -> RequestSummary:
     """Extract the request id from a message that is too large to parse.
 
     Only the first and last bytes are searched, because clients write the id either
@@ -405,63 +432,65 @@ def _summary_by_edges(body: bytes) -> Summary:
     geth.
     """
     head, tail = body[:_EDGE_BYTES], body[-_EDGE_BYTES:]
-    found = _LEADING_ID.match(head) or _TRAILING_ID.search(tail)
+    match = _LEADING_ID.match(head) or _TRAILING_ID.search(tail)
     request_id = None
-    if found is not None:
+    if match is not None:
         with suppress(ValueError):
-            request_id = orjson.loads(found[1])
+            request_id = orjson.loads(match[1])
     is_batch = request_id is not None and head.lstrip().startswith(b"[")
-    return Summary([""], [request_id], is_batch)
+    return RequestSummary([""], [request_id], is_batch)
 
 
 def _has_too_many_values(body: bytes) -> bool:
-    return len(body) > MAX_VALUES and _values_in(body) > MAX_VALUES
+    return len(body) > MAX_JSON_VALUES and _estimate_value_count(body) > MAX_JSON_VALUES
 
 
-def _values_in(body: bytes) -> int:
+def _estimate_value_count(body: bytes) -> int:
     """Estimate the number of JSON values by counting commas and brackets."""
     return 1 + sum(map(body.count, (b",", b"[", b"{")))
 
 
 def _is_slow(name: str) -> bool:
-    return name in SLOW or name.startswith(("debug_", "trace_"))
+    return name in SLOW_METHODS or name.startswith(("debug_", "trace_"))
 
 
-def _summary_of(requests: list[Any], is_batch: bool) -> Summary:
-    ids = [_id_of(request) for request in requests if _expects_answer(request)]
-    return Summary([_method_of(request) for request in requests], ids, is_batch)
+def _summarize_requests(requests: list[Any], is_batch: bool) -> RequestSummary:
+    ids = [_request_id(request) for request in requests if _expects_response(request)]
+    return RequestSummary(
+        [_method_name(request) for request in requests], ids, is_batch
+    )
 
 
-def _expects_answer(request: Any) -> bool:
-    return not _method_of(request) or "id" in request
+def _expects_response(request: Any) -> bool:
+    return not _method_name(request) or "id" in request
 
 
-def _method_of(request: Any) -> str:
+def _method_name(request: Any) -> str:
     name = request.get("method") if isinstance(request, dict) else None
     return name if isinstance(name, str) else ""
 
 
-def _name_of(request: Any) -> str:
+def _valid_method_name(request: Any) -> str:
     """Return the method name of a valid request, or an empty string."""
     try:
-        return _envelope(request)[1]
+        return _parse_envelope(request)[1]
     except RpcError:
         return ""
 
 
-def _result(request_id: Any, result: Any) -> dict[str, Any]:
+def _success_response(request_id: Any, result: Any) -> dict[str, Any]:
     if isinstance(result, RpcError):
-        return _failure(request_id, result)
+        return _error_response(request_id, result)
     return {"jsonrpc": "2.0", "id": request_id, "result": result}
 
 
-def _envelope(request: Any) -> tuple[Any, str, Any]:
+def _parse_envelope(request: Any) -> tuple[Any, str, Any]:
     if not isinstance(request, dict):
         raise RpcError(INVALID_REQUEST, "invalid request: expected an object")
     if request.get("jsonrpc") != "2.0":
         raise RpcError(INVALID_REQUEST, 'invalid request: "jsonrpc" must be "2.0"')
     request_id = request.get("id")
-    if request_id is not None and _id_of(request) is None:
+    if request_id is not None and _request_id(request) is None:
         raise RpcError(INVALID_REQUEST, "invalid request: id is a string or a number")
     name = request.get("method")
     if not isinstance(name, str):
@@ -469,33 +498,34 @@ def _envelope(request: Any) -> tuple[Any, str, Any]:
     params = request.get("params")
     if _is_too_deep(params):
         raise invalid_params(
-            f"params are nested too deeply: at most {MAX_DEPTH} levels"
+            f"params are nested too deeply: at most {MAX_NESTING_DEPTH} levels"
         )
     return request_id, name, params
 
 
 def _is_too_deep(params: Any) -> bool:
-    """Return whether the parameters are nested deeper than MAX_DEPTH. The full check is
-    skipped in the common case that every parameter is a string or an object of strings.
+    """Return whether the parameters are nested deeper than MAX_NESTING_DEPTH. The full
+    check is skipped in the common case that every parameter is a string or an object of
+    strings.
     """
     if type(params) is not list:
-        return is_deeper(params, MAX_DEPTH)
+        return exceeds_nesting_depth(params, MAX_NESTING_DEPTH)
     for param in params:
         for value in param.values() if type(param) is dict else (param,):
             if type(value) is not str:
-                return is_deeper(params, MAX_DEPTH)
+                return exceeds_nesting_depth(params, MAX_NESTING_DEPTH)
     return False
 
 
-def _id_of(request: Any) -> Any:
+def _request_id(request: Any) -> Any:
     """Return the request's id, or None if it is missing or invalid."""
-    found = request.get("id") if isinstance(request, dict) else None
-    if type(found) is str:
-        return found if len(found) <= MAX_ID_CHARACTERS else None
-    return found if type(found) is int or type(found) is float else None
+    request_id = request.get("id") if isinstance(request, dict) else None
+    if type(request_id) is str:
+        return request_id if len(request_id) <= MAX_ID_CHARACTERS else None
+    return request_id if type(request_id) is int or type(request_id) is float else None
 
 
-def _failure(request_id: Any, error: RpcError) -> dict[str, Any]:
+def _error_response(request_id: Any, error: RpcError) -> dict[str, Any]:
     return {"jsonrpc": "2.0", "id": request_id, "error": error.to_json()}
 
 
@@ -503,10 +533,10 @@ def _encode(answer: Any) -> bytes:
     try:
         return orjson.dumps(answer)
     except orjson.JSONEncodeError:  # The value is nested too deeply for orjson.
-        return orjson.dumps(_with_parts_encoded(answer))
+        return orjson.dumps(_pre_encode_nested(answer))
 
 
-def _with_parts_encoded(answer: Any) -> Any:
+def _pre_encode_nested(answer: Any) -> Any:
     """Make a deeply nested value encodable by orjson, which limits nesting depth. At
     every MAX_NESTING levels, the subtrees are replaced in place by their encoded JSON.
 

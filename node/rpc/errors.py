@@ -75,7 +75,7 @@ def server_error(message: str) -> RpcError:
     return RpcError(SERVER_ERROR, message)
 
 
-def error_answer(code: int, message: str) -> bytes:
+def encode_error_response(code: int, message: str) -> bytes:
     """Return an encoded error response with a null id, for an invalid request."""
     # The message may quote an HTTP header. Invalid bytes in a header are decoded as
     # lone surrogates, which must be replaced before encoding as JSON.
@@ -87,13 +87,13 @@ def error_answer(code: int, message: str) -> bytes:
 # messages therefore start with geth's text and append any details. Source:
 # core/error.go and core/txpool/errors.go of go-ethereum.
 
-TYPES = (ACCESS_LIST, DYNAMIC_FEE, SET_CODE)
-LEGACY_LIST = 0xC0
+SUPPORTED_TYPES = (ACCESS_LIST, DYNAMIC_FEE, SET_CODE)
+MIN_LEGACY_FIRST_BYTE = 0xC0
 """A raw transaction whose first byte is at least this value is a legacy transaction (a
 plain RLP list). A lower first byte is a transaction type.
 """
 
-GETH_WORDS = {
+GETH_ERROR_MESSAGES = {
     ErrorKind.MALFORMED: "invalid transaction",
     ErrorKind.BAD_SIGNATURE: "invalid sender",
     ErrorKind.WRONG_CHAIN: "invalid chain id for signer",
@@ -121,30 +121,30 @@ GETH_WORDS = {
 }
 
 
-def unknown_type(raw: bytes, has_blobs: bool = False) -> str:
+def unsupported_type_message(raw: bytes, has_blobs: bool = False) -> str:
     """Return an error message if the raw transaction's type is unsupported, else "".
 
     Only the first byte, the type, is inspected. This check runs first so that a large
     blob transaction is rejected for its type and not, misleadingly, for its size.
     """
-    if not raw or raw[0] >= LEGACY_LIST or raw[0] in TYPES:
+    if not raw or raw[0] >= MIN_LEGACY_FIRST_BYTE or raw[0] in SUPPORTED_TYPES:
         return ""
     kind = raw[0]
     if kind == BLOB and has_blobs:
         return ""
-    words = GETH_WORDS[ErrorKind.UNSUPPORTED_TYPE]
+    message = GETH_ERROR_MESSAGES[ErrorKind.UNSUPPORTED_TYPE]
     blobs = ": it has blobs (EIP-4844), and this chain has none"
-    return words + (blobs if kind == BLOB else f": type {kind}")
+    return message + (blobs if kind == BLOB else f": type {kind}")
 
 
-def refused(error: TxError, more: str = "") -> RpcError:
+def rejection_error(error: TxError, more: str = "") -> RpcError:
     """Return the RpcError for a rejected transaction. Its message is geth's wording
     followed by the details. Errors from the transaction pool already start with geth's
     wording.
     """
-    message, words = error.message, ""
+    message, geth_message = error.message, ""
     if isinstance(error.kind, ErrorKind):
-        words = GETH_WORDS.get(error.kind, "")
-    if not message.startswith(words):
-        message = f"{words}: {message}"
-    return server_error((message or words) + more)
+        geth_message = GETH_ERROR_MESSAGES.get(error.kind, "")
+    if not message.startswith(geth_message):
+        message = f"{geth_message}: {message}"
+    return server_error((message or geth_message) + more)

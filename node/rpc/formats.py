@@ -32,7 +32,7 @@ class PositionInBlock:
     timestamp: int | None = None
 
 
-WAITING = PositionInBlock()
+PENDING_POSITION = PositionInBlock()
 
 
 def header_json(header: Header) -> dict[str, Any]:
@@ -74,7 +74,7 @@ def block_json(block: Block, senders: Sequence[Address] | None) -> dict[str, Any
         transactions = [
             transaction_json(decode_transaction(raw), sender, place, block.header)
             for raw, sender, place in zip(
-                block.transactions, senders, places_of(block), strict=True
+                block.transactions, senders, transaction_positions(block), strict=True
             )
         ]
     return {
@@ -86,12 +86,14 @@ def block_json(block: Block, senders: Sequence[Address] | None) -> dict[str, Any
     }
 
 
-def places_of(block: Block) -> list[PositionInBlock]:
+def transaction_positions(block: Block) -> list[PositionInBlock]:
     """Return the position of every transaction in a block."""
-    return [place_of(block.header, at) for at in range(len(block.transactions))]
+    return [
+        transaction_position(block.header, at) for at in range(len(block.transactions))
+    ]
 
 
-def place_of(header: Header, position: int) -> PositionInBlock:
+def transaction_position(header: Header, position: int) -> PositionInBlock:
     """Return the position of one transaction in a final block."""
     return PositionInBlock(header.digest, header.number, position, header.timestamp)
 
@@ -158,32 +160,34 @@ def transaction_json(
     return answer
 
 
-def waiting_json(entry: PooledTransaction) -> dict[str, Any]:
+def pooled_transaction_json(entry: PooledTransaction) -> dict[str, Any]:
     """Format a transaction from the pool."""
     transaction = decode_transaction(entry.raw)
-    return transaction_json(transaction, entry.info.sender, WAITING, None)
+    return transaction_json(transaction, entry.info.sender, PENDING_POSITION, None)
 
 
-def admitted_json(chain: Chain, transaction: Hash32) -> dict[str, Any] | None:
+def pending_notification_json(
+    chain: Chain, transaction: Hash32
+) -> dict[str, Any] | None:
     """Format a transaction for a "new pending transaction" notification.
 
     The transaction is shown as pending even if a block has already included it. Return
     None if the pool has dropped the transaction.
     """
-    entry = chain.pooled(transaction)
+    entry = chain.pooled_transaction(transaction)
     if entry is not None:
-        return waiting_json(entry)
-    place = chain.locate(transaction)
-    block = chain.block(place[0]) if place else None
-    if place is None or block is None:
+        return pooled_transaction_json(entry)
+    location = chain.locate_transaction(transaction)
+    block = chain.block(location[0]) if location else None
+    if location is None or block is None:
         return None
-    raw = block.transactions[place[1]]
-    [sender] = chain.senders([raw])
-    return transaction_json(decode_transaction(raw), sender, WAITING, None)
+    raw = block.transactions[location[1]]
+    [sender] = chain.recover_senders([raw])
+    return transaction_json(decode_transaction(raw), sender, PENDING_POSITION, None)
 
 
 @dataclass(frozen=True, slots=True)
-class Before:
+class PrecedingTotals:
     """The total gas used and the number of logs emitted by all transactions that
     precede a given transaction in its block.
     """
@@ -199,14 +203,16 @@ def receipts_json(
     blob_base_fee: int = 1,
 ) -> list[dict[str, Any]]:
     """Format all receipts of a block."""
-    before = Before()
+    before = PrecedingTotals()
     answer = []
     for position, sender in enumerate(senders):
         receipt = decode_receipt(raw_receipts[position])
         answer.append(
             receipt_json(block, position, receipt, sender, before, blob_base_fee)
         )
-        before = Before(receipt.cumulative_gas, before.logs + len(receipt.logs))
+        before = PrecedingTotals(
+            receipt.cumulative_gas, before.logs + len(receipt.logs)
+        )
     return answer
 
 
@@ -215,29 +221,32 @@ def receipt_json(
     position: int,
     receipt: Receipt,
     sender: Address,
-    before: Before,
+    before: PrecedingTotals,
     blob_base_fee: int = 1,
 ) -> dict[str, Any]:
     """Format the receipt of one transaction in a block."""
     transaction = decode_transaction(block.transactions[position])
-    place = place_of(block.header, position)
+    block_position = transaction_position(block.header, position)
     blobs = {
         "blobGasUsed": hex(transaction.blob_gas),
         "blobGasPrice": hex(blob_base_fee),
     }
     return {
-        **_receipt_of(transaction, sender, place, block.header),
-        **_outcome(receipt, receipt.cumulative_gas - before.gas),
+        **_build_receipt_json(transaction, sender, block_position, block.header),
+        **_outcome_fields(receipt, receipt.cumulative_gas - before.gas),
         **(blobs if transaction.type == BLOB else {}),
         "logs": [
-            log_json(log, transaction.hash, place, before.logs + at)
+            log_json(log, transaction.hash, block_position, before.logs + at)
             for at, log in enumerate(receipt.logs)
         ],
     }
 
 
-def _receipt_of(
-    transaction: Transaction, sender: Address, place: PositionInBlock, header: Header
+def _build_receipt_json(
+    transaction: Transaction,
+    sender: Address,
+    block_position: PositionInBlock,
+    header: Header,
 ) -> dict[str, Any]:
     created = None
     if transaction.to is None:
@@ -246,7 +255,7 @@ def _receipt_of(
     return {
         "type": hex(transaction.type),
         "transactionHash": hex_data(transaction.hash),
-        "transactionIndex": _hex_or_none(place.position),
+        "transactionIndex": _hex_or_none(block_position.position),
         "blockHash": hex_data(header.digest),
         "blockNumber": hex(header.number),
         "from": hex_data(sender),
@@ -256,7 +265,7 @@ def _receipt_of(
     }
 
 
-def _outcome(receipt: Receipt, gas_used: int) -> dict[str, Any]:
+def _outcome_fields(receipt: Receipt, gas_used: int) -> dict[str, Any]:
     return {
         "status": hex(receipt.succeeded),
         "cumulativeGasUsed": hex(receipt.cumulative_gas),

@@ -19,11 +19,11 @@ from collections import Counter
 from functools import partial
 from typing import NamedTuple
 
-from chandlery.common.timing import Buckets
+from chandlery.common.timing import TokenBucketMap
 from chandlery.node.rpc.dispatch import (
     Dispatcher,
     Methods,
-    Summary,
+    RequestSummary,
     join_responses,
     refuse_calls,
 )
@@ -31,8 +31,8 @@ from chandlery.node.rpc.errors import LIMIT_EXCEEDED, RpcError
 from chandlery.node.rpc.scheduler import (
     Priority,
     RequestScheduler,
-    Ticket,
-    priority_of,
+    RequestTicket,
+    request_priority,
     urgent_calls,
 )
 
@@ -48,7 +48,7 @@ SMALL_RESPONSE_BYTES = 65_536
 MAX_UNREAD_BYTES = 128_000_000
 """Maximum memory for all responses that clients have not read yet."""
 
-REFUSALS = {
+REFUSAL_MESSAGES = {
     "rate": "too many requests from this address",
     "overload": "the node is overloaded: try again in a second",
     "request_memory": "too many large requests at a time",
@@ -59,7 +59,7 @@ of the metric `chandlery_rpc_refusals_total`.
 """
 
 
-class PendingRequests:
+class RequestMemoryBudget:
     """Limits the total memory that the bodies of unanswered requests use.
 
     A single large request may exceed the limit if it is the only large request.
@@ -74,15 +74,19 @@ class PendingRequests:
         and change nothing, if the limit would be exceeded.
         """
         old = max(0, old_size - SMALL_REQUEST_BYTES)
-        more = max(0, new_size - SMALL_REQUEST_BYTES) - old
-        is_alone = self.held_bytes == old
-        if more > 0 and not is_alone and self.held_bytes + more > MAX_REQUESTS_BYTES:
+        extra_bytes = max(0, new_size - SMALL_REQUEST_BYTES) - old
+        is_sole_request = self.held_bytes == old
+        if (
+            extra_bytes > 0
+            and not is_sole_request
+            and self.held_bytes + extra_bytes > MAX_REQUESTS_BYTES
+        ):
             return False
-        self.held_bytes += more
+        self.held_bytes += extra_bytes
         return True
 
 
-class UnreadResponses:
+class ResponseMemoryBudget:
     """Limits the total memory of responses that clients have not read yet. Callers must
     add and subtract the size of each response in `held_bytes`.
     """
@@ -124,34 +128,34 @@ class RequestGate:
         refusals: Counter[str] | None = None,
     ) -> None:
         self._dispatcher = dispatcher
-        self._buckets = Buckets(MAX_BUCKETS, max(1, rate_per_s))
+        self._buckets = TokenBucketMap(MAX_BUCKETS, max(1, rate_per_s))
         self.scheduler = scheduler or RequestScheduler()
         self.refusals: Counter[str] = Counter() if refusals is None else refusals
-        self.requests = PendingRequests()
-        self.responses = UnreadResponses()
+        self.requests = RequestMemoryBudget()
+        self.responses = ResponseMemoryBudget()
 
-    async def answer(
+    async def handle(
         self, body: bytes, client: str, extra: Methods | None = None
     ) -> Reply:
         """Answer a JSON-RPC request or batch. `extra` holds the handlers that belong to
         the client's connection, such as eth_subscribe.
         """
         summary = await self._summarize(body)
-        if wait_s := self._charge(client, len(summary.methods)):
+        if wait_s := self._charge_rate_limit(client, len(summary.methods)):
             # The client has exceeded its rate limit. Delay the error response by
             # passing it through the request queue. An immediate error would let the
             # client retry fast enough to saturate the event loop.
-            await self.scheduler.admit(Ticket(Priority.READ))
-            return self._refusal(summary, "rate", math.ceil(wait_s))
+            await self.scheduler.admit(RequestTicket(Priority.READ))
+            return self._refusal_reply(summary, "rate", math.ceil(wait_s))
         if groups := self._split(summary):
             return await self._answer_split(body, summary, groups, extra)
-        ticket = Ticket(priority_of(summary.methods))
+        ticket = RequestTicket(request_priority(summary.methods))
         if not await self.scheduler.admit(ticket):
-            return self._refusal(summary, "overload")
-        proceed = partial(self.scheduler.proceed, ticket)
-        return self._reply(summary, await self._dispatcher.answer(body, extra, proceed))
+            return self._refusal_reply(summary, "overload")
+        proceed = partial(self.scheduler.wait_for_slice, ticket)
+        return self._reply(summary, await self._dispatcher.handle(body, extra, proceed))
 
-    def _split(self, summary: Summary) -> list[list[int]]:
+    def _split(self, summary: RequestSummary) -> list[list[int]]:
         """Return the indices of a batch's urgent calls and those of its other calls, or
         an empty list if the message is queued as a whole.
         """
@@ -166,7 +170,7 @@ class RequestGate:
     async def _answer_split(
         self,
         body: bytes,
-        summary: Summary,
+        summary: RequestSummary,
         groups: list[list[int]],
         extra: Methods | None,
     ) -> Reply:
@@ -179,38 +183,42 @@ class RequestGate:
         refused: list[list[int]] = []
 
         async def answer_group(calls: list[int]) -> None:
-            ticket = Ticket(priority_of(summary.methods[at] for at in calls))
+            ticket = RequestTicket(
+                request_priority(summary.methods[at] for at in calls)
+            )
             if not await self.scheduler.admit(ticket):
                 refused.append(calls)
                 return
-            proceed = partial(self.scheduler.proceed, ticket)
-            found = await self._dispatcher.answer_calls(body, calls, extra, proceed)
-            for at, response in zip(calls, found, strict=True):
+            proceed = partial(self.scheduler.wait_for_slice, ticket)
+            group_responses = await self._dispatcher.answer_calls(
+                body, calls, extra, proceed
+            )
+            for at, response in zip(calls, group_responses, strict=True):
                 responses[at] = response
 
         async with asyncio.TaskGroup() as tasks:
             for calls in groups:
                 tasks.create_task(answer_group(calls))
         if len(refused) == len(groups):
-            return self._refusal(summary, "overload")
+            return self._refusal_reply(summary, "overload")
         for calls in refused:
             errors = refuse_calls(body, calls, self._count_refusal("overload"))
-            for at, response in zip(calls, errors, strict=True):
-                responses[at] = response
+            for index, response in zip(calls, errors, strict=True):
+                responses[index] = response
         return self._reply(summary, join_responses(responses))
 
-    def _reply(self, summary: Summary, answer: bytes | None) -> Reply:
+    def _reply(self, summary: RequestSummary, answer: bytes | None) -> Reply:
         if answer is not None and not self.responses.fits(answer):
-            return self._refusal(summary, "response_memory")
+            return self._refusal_reply(summary, "response_memory")
         return Reply(answer)
 
     async def refuse_for_memory(self, body: bytes) -> Reply:
         """Return the error response for a message that is refused because unanswered
         requests already use too much memory.
         """
-        return self._refusal(await self._summarize(body), "request_memory")
+        return self._refusal_reply(await self._summarize(body), "request_memory")
 
-    async def _summarize(self, body: bytes) -> Summary:
+    async def _summarize(self, body: bytes) -> RequestSummary:
         """Parse a message, and return only its method names and request ids.
 
         The parsed JSON can take forty times the memory of the text, so it is not kept
@@ -218,10 +226,10 @@ class RequestGate:
         typically takes only microseconds.
         """
         if len(body) > SMALL_REQUEST_BYTES:
-            await self.scheduler.proceed(Ticket(Priority.POLL))
+            await self.scheduler.wait_for_slice(RequestTicket(Priority.POLL))
         return self._dispatcher.summarize(body)
 
-    def _charge(self, client: str, calls: int) -> float:
+    def _charge_rate_limit(self, client: str, calls: int) -> float:
         """Take one token per call from the client's rate-limit bucket. Return 0 on
         success, or else the seconds until the client may retry.
 
@@ -229,16 +237,18 @@ class RequestGate:
         Otherwise a batch larger than the bucket's capacity could never be served.
         """
         bucket = self._buckets[client]
-        if wait_s := bucket.spend(1):
-            bucket.spend(-1)
+        if wait_s := bucket.take_with_overdraft(1):
+            bucket.take_with_overdraft(-1)
         elif calls > 1:
-            bucket.spend(calls - 1)
+            bucket.take_with_overdraft(calls - 1)
         return wait_s
 
-    def _refusal(self, summary: Summary, reason: str, retry_after_s: int = 1) -> Reply:
-        return Reply(summary.refusal(self._count_refusal(reason)), retry_after_s)
+    def _refusal_reply(
+        self, summary: RequestSummary, reason: str, retry_after_s: int = 1
+    ) -> Reply:
+        return Reply(summary.error_response(self._count_refusal(reason)), retry_after_s)
 
     def _count_refusal(self, reason: str) -> RpcError:
         """Count a refusal for the metrics, and return its error."""
         self.refusals[reason] += 1
-        return RpcError(LIMIT_EXCEEDED, REFUSALS[reason])
+        return RpcError(LIMIT_EXCEEDED, REFUSAL_MESSAGES[reason])

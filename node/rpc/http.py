@@ -1,8 +1,9 @@
-"""The HTTP layer of the JSON-RPC port: aiohttp's low-level server plus resource limits.
+"""The HTTP layer of the JSON-RPC port: aiohttp's low-level server plus
+resource limits.
 
 `Connection` limits the memory and time that one client can use. `read_body` limits the
-size of a request body. `send` writes a large response in chunks. HTTP errors are
-returned with a JSON-RPC error as their body.
+size of a request body. `send_response` writes a large response in chunks. HTTP errors
+are returned with a JSON-RPC error as their body.
 """
 
 import asyncio
@@ -17,20 +18,20 @@ from typing import Any, cast
 
 from aiohttp import web
 
-from chandlery.common.connections import drop_frames
+from chandlery.common.connections import clear_tracebacks
 from chandlery.node.rpc.errors import (
     INTERNAL_ERROR,
     INVALID_REQUEST,
     LIMIT_EXCEEDED,
-    error_answer,
+    encode_error_response,
 )
-from chandlery.node.rpc.gate import REFUSALS, SMALL_RESPONSE_BYTES, RequestGate
-from chandlery.node.rpc.params import shown
-from chandlery.node.rpc.scheduler import Priority, Ticket
+from chandlery.node.rpc.gate import REFUSAL_MESSAGES, SMALL_RESPONSE_BYTES, RequestGate
+from chandlery.node.rpc.params import truncate_for_error
+from chandlery.node.rpc.scheduler import Priority, RequestTicket
 
 logger = logging.getLogger(__name__)
 
-JSON = "application/json"
+JSON_CONTENT_TYPE = "application/json"
 KEEPALIVE_S = 75.0
 """Time allowed for an idle connection to send request headers (nginx's default)."""
 BODY_TIMEOUT_S = 30.0
@@ -43,10 +44,10 @@ MAX_HEAD_BYTES = 16_384
 """Maximum total size of the request line and the headers."""
 MAX_PIPELINED_BYTES = 2_000_000
 """Maximum number of bytes that a client may pipeline while a request is in progress."""
-PIECE_BYTES = 262_144
+CHUNK_BYTES = 262_144
 """Chunk size for decompressing and writing bodies. Other work runs between chunks."""
-PIECE_TIME_S = 30.0
-"""While a response is being sent, the client must read at least PIECE_BYTES in this
+CHUNK_TIMEOUT_S = 30.0
+"""While a response is being sent, the client must read at least CHUNK_BYTES in this
 many seconds. A slower client is disconnected.
 """
 HALF_CLOSED_POLL_S = 0.05
@@ -54,11 +55,11 @@ HALF_CLOSED_POLL_S = 0.05
 sending. The server closes the connection once all responses are sent.
 """
 MIN_COMPRESSED_BYTES = 16_384
-GZIP_OR_ZLIB, RAW_DEFLATE = 47, -15
+GZIP_OR_ZLIB_WBITS, RAW_DEFLATE_WBITS = 47, -15
 """Values of zlib's `wbits` argument: detect a gzip or zlib header automatically, or
 expect deflate data without a header.
 """
-NO_LOG: Any = None
+NO_ACCESS_LOG: Any = None
 """Disables aiohttp's access log. It is typed Any because aiohttp's annotation rejects
 None.
 """
@@ -68,12 +69,18 @@ Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 def json_response(body: bytes, status: int = 200) -> web.Response:
     """Return a response with an encoded JSON body."""
-    return web.Response(body=body, status=status, headers={"Content-Type": JSON})
+    return web.Response(
+        body=body, status=status, headers={"Content-Type": JSON_CONTENT_TYPE}
+    )
 
 
-def refusal(status: int, message: str, code: int = INVALID_REQUEST) -> web.Response:
-    """Return an HTTP error response whose body is a JSON-RPC error with a null id."""
-    return json_response(error_answer(code, message), status)
+def error_response(
+    status: int, message: str, code: int = INVALID_REQUEST
+) -> web.Response:
+    """Return an HTTP error response whose body is a JSON-RPC error with a
+    null id.
+    """
+    return json_response(encode_error_response(code, message), status)
 
 
 def retry_later(body: bytes, after_s: int = 1) -> web.Response:
@@ -88,11 +95,12 @@ def retry_later(body: bytes, after_s: int = 1) -> web.Response:
     return response
 
 
-def last_words(status: int, message: str, code: int = INVALID_REQUEST) -> bytes:
+def raw_error_response(status: int, message: str, code: int = INVALID_REQUEST) -> bytes:
     """Return a raw HTTP error response, for use when no request could be parsed."""
-    body = error_answer(code, message)
+    body = encode_error_response(code, message)
     head = (
-        f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\nContent-Type: {JSON}\r\n"
+        f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\nContent-Type: "
+        f"{JSON_CONTENT_TYPE}\r\n"
         f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
     )
     return head.encode() + body
@@ -121,7 +129,7 @@ class HttpServer(web.Server):
 def _new_request(
     message: Any, payload: Any, protocol: web.RequestHandler, writer: Any, task: Any
 ) -> web.BaseRequest:
-    cast("Connection", protocol).expect(math.inf)
+    cast("Connection", protocol).allow_bytes(math.inf)
     return web.BaseRequest(message, payload, protocol, writer, task, task.get_loop())
 
 
@@ -137,7 +145,7 @@ class Connection(web.RequestHandler):
         super().__init__(
             server,
             loop=server.loop,
-            access_log=NO_LOG,
+            access_log=NO_ACCESS_LOG,
             # `read_body` decompresses bodies itself, so that it can limit their size.
             auto_decompress=False,
             keepalive_timeout=KEEPALIVE_S,
@@ -154,7 +162,7 @@ class Connection(web.RequestHandler):
         self._allowed_bytes: float = MAX_HEAD_BYTES
         self._unread_timer: asyncio.TimerHandle | None = None
 
-    def expect(self, size: float, is_idle: bool = False) -> None:
+    def allow_bytes(self, size: float, is_idle: bool = False) -> None:
         """Allow the client to send `size` more bytes before it is disconnected.
         `is_idle` means that no request is in progress.
         """
@@ -188,7 +196,9 @@ class Connection(web.RequestHandler):
         garbage collection, which runs rarely.
         """
         if self._socket is None and not self._is_serving:
-            super().__init__(self._server, loop=self._server.loop, access_log=NO_LOG)
+            super().__init__(
+                self._server, loop=self._server.loop, access_log=NO_ACCESS_LOG
+            )
             super().connection_lost(None)
             if self._is_malformed or not self._is_idle:
                 # An HTTP parse error leaves a reference cycle that holds the received
@@ -200,7 +210,10 @@ class Connection(web.RequestHandler):
         try:
             super().data_received(data)
         except ValueError as error:
-            self._end(400, f"the request's target is not a URL: {shown(str(error))}")
+            self._close_with_error(
+                400,
+                f"the request's target is not a URL: {truncate_for_error(str(error))}",
+            )
         self._allowed_bytes -= len(data)
         if self._allowed_bytes < 0:
             # The client has sent more bytes than it is currently allowed to. The extra
@@ -211,24 +224,28 @@ class Connection(web.RequestHandler):
 
     def _check_allowance(self) -> None:
         if self._allowed_bytes < 0 and self._is_idle:
-            self._end(431, f"more than {MAX_HEAD_BYTES} bytes before the body")
+            self._close_with_error(
+                431, f"more than {MAX_HEAD_BYTES} bytes before the body"
+            )
         elif self._allowed_bytes < 0:
             self.abort()
 
-    def _end(self, status: int, message: str, code: int = INVALID_REQUEST) -> None:
+    def _close_with_error(
+        self, status: int, message: str, code: int = INVALID_REQUEST
+    ) -> None:
         """Close the connection. Send an HTTP error first, unless a request is in
         progress.
         """
         if self.transport is not None and self._is_idle:
-            self.transport.write(last_words(status, message, code))
+            self.transport.write(raw_error_response(status, message, code))
         self.force_close()
 
     def eof_received(self) -> bool:  # type: ignore[override]
         """Handle a client that has shut down its sending side. Keep a connection
         without TLS open until the outstanding responses are sent.
         """
-        has_nothing = self._is_idle and self._allowed_bytes == MAX_HEAD_BYTES
-        if has_nothing or self.ssl_context is not None:
+        is_unused = self._is_idle and self._allowed_bytes == MAX_HEAD_BYTES
+        if is_unused or self.ssl_context is not None:
             return False
         asyncio.get_running_loop().call_later(HALF_CLOSED_POLL_S, self._close_if_done)
         return True
@@ -243,27 +260,32 @@ class Connection(web.RequestHandler):
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._check_reading(math.inf)
+        self._check_client_reading(math.inf)
 
     def resume_writing(self) -> None:
         super().resume_writing()
         if self._unread_timer is not None:
             self._unread_timer.cancel()
 
-    def _check_reading(self, unread_before: float) -> None:
+    def _check_client_reading(self, unread_before: float) -> None:
         unread = self._socket.get_write_buffer_size() if self._socket else 0
-        if unread_before - unread < PIECE_BYTES:
+        if unread_before - unread < CHUNK_BYTES:
             self.abort()
         else:
-            later = asyncio.get_running_loop().call_later
-            self._unread_timer = later(PIECE_TIME_S, self._check_reading, unread)
+            call_later = asyncio.get_running_loop().call_later
+            self._unread_timer = call_later(
+                CHUNK_TIMEOUT_S, self._check_client_reading, unread
+            )
 
     async def start(self) -> None:
         try:
             await super().start()
         except ValueError as error:  # aiohttp could not parse the request's URL.
             self._is_idle = True
-            self._end(400, f"the request's target is not a URL: {shown(str(error))}")
+            self._close_with_error(
+                400,
+                f"the request's target is not a URL: {truncate_for_error(str(error))}",
+            )
         finally:
             self._is_serving = False
             self._release()
@@ -280,10 +302,10 @@ class Connection(web.RequestHandler):
             # after the response. Before closing, the server discards the rest of the
             # body for up to LINGER_S seconds.
             resp.force_close()
-        self.expect(MAX_PIPELINED_BYTES if has_ended else math.inf)
+        self.allow_bytes(MAX_PIPELINED_BYTES if has_ended else math.inf)
         finished = await super().finish_response(request, resp, start_time)
         if has_ended:
-            self.expect(MAX_HEAD_BYTES, is_idle=True)
+            self.allow_bytes(MAX_HEAD_BYTES, is_idle=True)
         return finished
 
     def handle_error(
@@ -296,13 +318,15 @@ class Connection(web.RequestHandler):
         """Reject a malformed request without logging; log only internal errors."""
         if status < 500:
             self._is_malformed = self._is_idle = True
-            reason = shown((message or "").partition("\n")[0])
-            self._end(status, f"this is not valid HTTP: {reason}")
+            reason = truncate_for_error((message or "").partition("\n")[0])
+            self._close_with_error(status, f"this is not valid HTTP: {reason}")
         elif not isinstance(exc, ConnectionError):
             logger.error("a %s request failed", request.method, exc_info=exc)
             self._is_idle = not request.writer.output_size
-            self._end(500, "internal error; see the node's log", INTERNAL_ERROR)
-        drop_frames(exc)
+            self._close_with_error(
+                500, "internal error; see the node's log", INTERNAL_ERROR
+            )
+        clear_tracebacks(exc)
         # Raising here stops aiohttp from sending its own error response.
         raise ConnectionError("the connection is closed")
 
@@ -324,18 +348,20 @@ async def read_body(request: web.BaseRequest, gate: RequestGate, most: int) -> b
     """
     too_large = f"the body is larger than {most} bytes"
     if (request.content_length or 0) > most:
-        raise BodyRefused(refusal(413, too_large))
-    _answer_expectation(request)
+        raise BodyRefused(error_response(413, too_large))
+    _handle_expect_header(request)
     pieces: list[bytes] = []
     size = 0
     try:
-        async for piece in _decoded(request, gate, most):
+        async for piece in _decoded_chunks(request, gate, most):
             if size + len(piece) > most:
-                raise BodyRefused(refusal(413, too_large))
+                raise BodyRefused(error_response(413, too_large))
             if not gate.requests.resize(size, size + len(piece)):
                 gate.refusals["request_memory"] += 1
-                words = REFUSALS["request_memory"]
-                raise BodyRefused(retry_later(error_answer(LIMIT_EXCEEDED, words)))
+                message = REFUSAL_MESSAGES["request_memory"]
+                raise BodyRefused(
+                    retry_later(encode_error_response(LIMIT_EXCEEDED, message))
+                )
             pieces.append(piece)
             size += len(piece)
     except BaseException:
@@ -343,20 +369,22 @@ async def read_body(request: web.BaseRequest, gate: RequestGate, most: int) -> b
         # Free the body now, because the traceback keeps local variables alive.
         pieces.clear()
         raise
-    cast("Connection", request.protocol).expect(MAX_PIPELINED_BYTES)
+    cast("Connection", request.protocol).allow_bytes(MAX_PIPELINED_BYTES)
     return b"".join(pieces)
 
 
-def _answer_expectation(request: web.BaseRequest) -> None:
+def _handle_expect_header(request: web.BaseRequest) -> None:
     expected = request.headers.get("Expect")
     if expected is None or request.transport is None:
         return
     if expected.lower() != "100-continue":
-        raise BodyRefused(refusal(417, "only 100-continue can be expected"))
+        raise BodyRefused(error_response(417, "only 100-continue can be expected"))
     request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
 
-async def _received(request: web.BaseRequest, most: int) -> AsyncIterator[bytes]:
+async def _body_chunks(
+    request: web.BaseRequest, max_bytes: int
+) -> AsyncIterator[bytes]:
     """Yield the body as it arrives."""
     content, loop = request.content, asyncio.get_running_loop()
     deadline_s = loop.time() + BODY_TIMEOUT_S
@@ -365,53 +393,61 @@ async def _received(request: web.BaseRequest, most: int) -> AsyncIterator[bytes]
         while not content.is_eof():
             async with asyncio.timeout_at(deadline_s):
                 piece = await content.readany()
-            if content.total_bytes > most:
-                raise BodyRefused(refusal(413, f"the body is larger than {most} bytes"))
+            if content.total_bytes > max_bytes:
+                raise BodyRefused(
+                    error_response(413, f"the body is larger than {max_bytes} bytes")
+                )
             yield piece
         yield content.read_nowait()
     except TimeoutError:
         late = f"the body did not come within {BODY_TIMEOUT_S:g} s"
-        raise BodyRefused(refusal(408, late)) from None
+        raise BodyRefused(error_response(408, late)) from None
     except web.RequestPayloadError:
-        raise BodyRefused(refusal(400, "the body is malformed")) from None
+        raise BodyRefused(error_response(400, "the body is malformed")) from None
 
 
-def _decoded(
-    request: web.BaseRequest, gate: RequestGate, most: int
+def _decoded_chunks(
+    request: web.BaseRequest, gate: RequestGate, max_bytes: int
 ) -> AsyncIterator[bytes]:
     encoding = request.headers.get("Content-Encoding", "identity").lower()
     if encoding == "identity":
-        return _received(request, most)
+        return _body_chunks(request, max_bytes)
     if encoding not in ("gzip", "x-gzip", "deflate"):
-        words = f"the encoding {shown(encoding)!r} is not supported; use gzip"
-        raise BodyRefused(refusal(415, words))
-    return _decompressed(_received(request, most), encoding == "deflate", gate)
+        message = (
+            f"the encoding {truncate_for_error(encoding)!r} is not supported; use gzip"
+        )
+        raise BodyRefused(error_response(415, message))
+    return _decompressed_chunks(
+        _body_chunks(request, max_bytes), encoding == "deflate", gate
+    )
 
 
-async def _decompressed(
+async def _decompressed_chunks(
     pieces: AsyncIterator[bytes], is_deflate: bool, gate: RequestGate
 ) -> AsyncIterator[bytes]:
-    stream, ticket = None, Ticket(Priority.POLL)
+    stream, ticket = None, RequestTicket(Priority.POLL)
     try:
         async for piece in pieces:
             if stream is None and piece:
                 # Some clients send deflate without its zlib header.
                 is_raw = is_deflate and piece[0] & 15 != 8
-                stream = zlib.decompressobj(RAW_DEFLATE if is_raw else GZIP_OR_ZLIB)
+                stream = zlib.decompressobj(
+                    RAW_DEFLATE_WBITS if is_raw else GZIP_OR_ZLIB_WBITS
+                )
             rest = piece
             while stream is not None and not stream.eof:
-                await gate.scheduler.proceed(ticket)
-                if not (plain := stream.decompress(rest, PIECE_BYTES)):
+                await gate.scheduler.wait_for_slice(ticket)
+                if not (chunk := stream.decompress(rest, CHUNK_BYTES)):
                     break
                 rest = stream.unconsumed_tail
-                yield plain
+                yield chunk
     except zlib.error as error:
-        raise BodyRefused(refusal(400, f"cannot decompress: {error}")) from None
+        raise BodyRefused(error_response(400, f"cannot decompress: {error}")) from None
     if stream is None or not stream.eof:
-        raise BodyRefused(refusal(400, "the compressed body ends too early"))
+        raise BodyRefused(error_response(400, "the compressed body ends too early"))
 
 
-async def send(
+async def send_response(
     request: web.BaseRequest, response: web.Response, gate: RequestGate
 ) -> web.StreamResponse:
     """Send a large response in chunks, compressed if the client is a browser. Return
@@ -423,8 +459,8 @@ async def send(
     body = response.body
     if not isinstance(body, bytes) or len(body) < MIN_COMPRESSED_BYTES:
         return response
-    held = len(body)
-    gate.responses.held_bytes += held
+    body_bytes = len(body)
+    gate.responses.held_bytes += body_bytes
     try:
         if _wants_gzip(request) and "Content-Encoding" not in response.headers:
             body = await asyncio.to_thread(gzip.compress, body, 1, mtime=0)
@@ -435,12 +471,12 @@ async def send(
         stream = web.StreamResponse(status=response.status, headers=response.headers)
         stream.content_length = len(body)
         await stream.prepare(request)
-        for at in range(0, len(body), PIECE_BYTES):
-            await stream.write(body[at : at + PIECE_BYTES])
+        for offset in range(0, len(body), CHUNK_BYTES):
+            await stream.write(body[offset : offset + CHUNK_BYTES])
             await asyncio.sleep(0)
         return stream
     finally:
-        gate.responses.held_bytes -= held
+        gate.responses.held_bytes -= body_bytes
 
 
 def _wants_gzip(request: web.BaseRequest) -> bool:

@@ -1,17 +1,17 @@
 """Serves the web pages that packages publish as `chandlery.pages` entry points.
 
-The entry point's name is the page's path on the JSON-RPC port: `shop` is served at
-/shop/. `chandlery_common.pages` loads the static files. This module generates two more
-files for each page.
+The entry point's name is the page's path on the JSON-RPC port: `shop` is
+served at /shop/. `chandlery_common.pages` loads the static files. This module generates
+two more files for each page.
 
 `/NAME/static/config.json` identifies the chain and includes the content of NAME.json
 from the node's directory. For example, `chandlery shop deploy` records the shop's
 address in shop.json.
 
 `/NAME/static/interfaces.json` holds the contract ABIs that packages publish as
-`chandlery.interfaces` entry points (functions that return a JSON ABI). ABI entries are
-keyed by function selector and event topic, so a page can decode calls and events
-without computing Keccak hashes.
+`chandlery.interfaces` entry points (functions that return a JSON ABI). ABI
+entries are keyed by function selector and event topic, so a page can decode calls and
+events without computing Keccak hashes.
 """
 
 import logging
@@ -25,28 +25,28 @@ from urllib.parse import quote, urlsplit
 import orjson
 from aiohttp import web
 
-from chandlery.common.documents import Unreadable, read_json
+from chandlery.common.documents import UnreadableInputError, read_json
 from chandlery.common.pages import (
-    GROUP,
+    ENTRY_POINT_GROUP,
     SECURITY,
-    File,
-    published_page,
+    StaticFile,
+    load_static_files,
 )
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.rpc.access import Siblings
-from chandlery.node.rpc.http import JSON
+from chandlery.node.rpc.access import FallbackNodes
+from chandlery.node.rpc.http import JSON_CONTENT_TYPE
 
-INTERFACES = "chandlery.interfaces"
-MAX_NOTE_BYTES = 64 * 1024
-MAX_PUBLISHED = 16
+INTERFACES_ENTRY_POINT = "chandlery.interfaces"
+MAX_PAGE_SETTINGS_BYTES = 64 * 1024
+MAX_CSP_NODE_URLS = 16
 """Maximum number of other nodes' public URLs in a web page's Content-Security-Policy.
 The shop's web page queries no more nodes than this.
 """
-GENESIS = "genesis.json"
-QUERY_SAFE = "%&=+/:@,;"
+GENESIS_FILE = "genesis.json"
+QUERY_SAFE_CHARACTERS = "%&=+/:@,;"
 """Characters of a query string that are not percent-encoded in a redirect."""
-POLICY = "Content-Security-Policy"
-HEADERS = {
+CSP_HEADER = "Content-Security-Policy"
+SECURITY_HEADERS = {
     "Referrer-Policy": "no-referrer",
     "Cross-Origin-Opener-Policy": "same-origin",
     **SECURITY,
@@ -55,9 +55,11 @@ HEADERS = {
 logger = logging.getLogger(__name__)
 
 
-def published_pages() -> Mapping[str, Mapping[str, File]]:
+def published_pages() -> Mapping[str, Mapping[str, StaticFile]]:
     """Return the files of every page, keyed by page name and then by relative path."""
-    return {e.name: published_page(e.name) for e in entry_points(group=GROUP)}
+    return {
+        e.name: load_static_files(e.name) for e in entry_points(group=ENTRY_POINT_GROUP)
+    }
 
 
 @cache
@@ -66,8 +68,8 @@ def published_interfaces() -> Mapping[str, Any]:
     entry}}. An entry has a name and inputs with canonical types.
     """
     return {
-        entry.name: _by_selector(entry.load()())
-        for entry in entry_points(group=INTERFACES)
+        entry.name: _index_by_selector(entry.load()())
+        for entry in entry_points(group=INTERFACES_ENTRY_POINT)
     }
 
 
@@ -85,10 +87,10 @@ class Pages:
         `without`.
 
         `facts` holds values for each page's config.json, such as the chain id.
-        `public_urls` returns the public JSON-RPC URLs that the network's nodes have
-        announced.
+        `public_urls` returns the public JSON-RPC URLs that the network's
+        nodes have announced.
         """
-        genesis = None if directory is None else directory / GENESIS
+        genesis = None if directory is None else directory / GENESIS_FILE
         self._genesis = b""
         if genesis is not None and genesis.exists():
             self._genesis = genesis.read_bytes()
@@ -107,13 +109,15 @@ class Pages:
         """Return the response to a request for a web page's file or for genesis.json.
         Return None for any other path.
         """
-        name, *below = request.path.removeprefix("/").split("/", 1)
-        if name == GENESIS and not below and self._genesis:
+        name, *subpath = request.path.removeprefix("/").split("/", 1)
+        if name == GENESIS_FILE and not subpath and self._genesis:
             # `chandlery join URL` fetches this file.
-            return _response(self._genesis, JSON, HEADERS)
+            return _response(self._genesis, JSON_CONTENT_TYPE, SECURITY_HEADERS)
         page = self._pages.get(name)
         return (
-            None if page is None else page.answer(request, "".join(below), bool(below))
+            None
+            if page is None
+            else page.respond(request, "".join(subpath), bool(subpath))
         )
 
 
@@ -123,7 +127,7 @@ class _Page:
     def __init__(
         self,
         name: str,
-        files: Mapping[str, File],
+        files: Mapping[str, StaticFile],
         facts: Mapping[str, Any],
         directory: Path | None,
         public_urls: Callable[[], Iterable[str]],
@@ -131,11 +135,11 @@ class _Page:
         self._name = name
         self._files = files
         self._public_urls = public_urls
-        self._facts = facts
-        self._note = None if directory is None else directory / f"{name}.json"
-        self._siblings = Siblings(directory)
+        self._config_values = facts
+        self._settings_path = None if directory is None else directory / f"{name}.json"
+        self._fallback_nodes = FallbackNodes(directory)
 
-    def answer(
+    def respond(
         self, request: web.BaseRequest, path: str, is_folder: bool
     ) -> web.Response:
         """Return the HTTP response for `path`, which is relative to the page's base
@@ -144,30 +148,38 @@ class _Page:
         # Redirect /NAME to /NAME/, because the page's relative URLs need the slash.
         if not is_folder:
             query = quote(
-                request.rel_url.raw_query_string, QUERY_SAFE, errors="replace"
+                request.rel_url.raw_query_string,
+                QUERY_SAFE_CHARACTERS,
+                errors="replace",
             )
             location = f"{self._name}/?{query}" if query else f"{self._name}/"
             return web.Response(status=308, headers={"Location": location})
         if path == "static/config.json":
-            answer = _json({**self._facts, **self._page_settings()})
+            answer = _json_response({**self._config_values, **self._page_settings()})
             # Send the Content-Security-Policy with config.json. The page's JavaScript
             # reads this header to find out which URLs the browser allows.
-            answer.headers[POLICY] = self._policy()
+            answer.headers[CSP_HEADER] = self._content_security_policy()
             return answer
         if path == "static/interfaces.json":
-            return _json(published_interfaces())
-        found = self._files.get(path or "index.html")
-        if found is None:
+            return _json_response(published_interfaces())
+        static_file = self._files.get(path or "index.html")
+        if static_file is None:
             return web.Response(text="there is no such page\n", status=404)
-        headers = {"Cache-Control": "no-cache", **HEADERS, POLICY: self._policy(found)}
-        headers["ETag"] = f'"{found.etag}"'
-        if found.is_known(request.headers.get("if-none-match", "")):
+        headers = {
+            "Cache-Control": "no-cache",
+            **SECURITY_HEADERS,
+            CSP_HEADER: self._content_security_policy(static_file),
+        }
+        headers["ETag"] = f'"{static_file.etag}"'
+        if static_file.matches_etag(request.headers.get("if-none-match", "")):
             return web.Response(status=304, headers=headers)
-        kind = f"{found.content_type}; charset=utf-8"
-        body, more = found.answer(request.headers.get("accept-encoding", ""))
-        return _response(body, kind, {**headers, **more})
+        kind = f"{static_file.content_type}; charset=utf-8"
+        body, extra_headers = static_file.body_and_headers(
+            request.headers.get("accept-encoding", "")
+        )
+        return _response(body, kind, {**headers, **extra_headers})
 
-    def _policy(self, file: File | None = None) -> str:
+    def _content_security_policy(self, file: StaticFile | None = None) -> str:
         """Return the Content-Security-Policy header for the page.
 
         The page may connect to this node, to the nodes in shop.json, and to the public
@@ -175,38 +187,40 @@ class _Page:
         that are announced after the page has loaded. `data:` images are allowed for
         wallet icons.
         """
-        self._siblings.refresh()
-        plain = [url for url in self._public_urls() if url.startswith("http:")]
-        origins = [f"http://{urlsplit(url).netloc}" for url in plain[:MAX_PUBLISHED]]
-        places = " ".join(("'self'", *self._siblings.origins, *origins))
-        asked = f"img-src 'self' data:; connect-src {places} https:"
-        parts = (SECURITY[POLICY], file.policy if file else "", asked)
+        self._fallback_nodes.refresh()
+        http_urls = [url for url in self._public_urls() if url.startswith("http:")]
+        origins = [
+            f"http://{urlsplit(url).netloc}" for url in http_urls[:MAX_CSP_NODE_URLS]
+        ]
+        connect_sources = " ".join(("'self'", *self._fallback_nodes.origins, *origins))
+        directives = f"img-src 'self' data:; connect-src {connect_sources} https:"
+        parts = (SECURITY[CSP_HEADER], file.policy if file else "", directives)
         return "; ".join(filter(None, parts))
 
     def _page_settings(self) -> dict[str, Any]:
         """Read the page's settings file, such as shop.json, from the node's directory.
         The file is read on every request, so that changes need no restart.
         """
-        if self._note is None or not self._note.exists():
+        if self._settings_path is None or not self._settings_path.exists():
             return {}
         try:
-            found = read_json(self._note, MAX_NOTE_BYTES)
-        except Unreadable as error:
+            document = read_json(self._settings_path, MAX_PAGE_SETTINGS_BYTES)
+        except UnreadableInputError as error:
             logger.warning("%s", error)
             return {}
-        return {self._note.stem: found}
+        return {self._settings_path.stem: document}
 
 
-def _json(document: Any) -> web.Response:
-    headers = {"Cache-Control": "no-store", **HEADERS}
-    return _response(orjson.dumps(document), JSON, headers)
+def _json_response(document: Any) -> web.Response:
+    headers = {"Cache-Control": "no-store", **SECURITY_HEADERS}
+    return _response(orjson.dumps(document), JSON_CONTENT_TYPE, headers)
 
 
 def _response(body: bytes, kind: str, headers: Mapping[str, str]) -> web.Response:
     return web.Response(body=body, headers={**headers, "Content-Type": kind})
 
 
-def _by_selector(abi: list[dict[str, Any]]) -> dict[str, dict[str, Any]]:
+def _index_by_selector(abi: list[dict[str, Any]]) -> dict[str, dict[str, Any]]:
     answer: dict[str, dict[str, Any]] = {"functions": {}, "events": {}}
     for item in abi:
         if item["type"] not in ("function", "event"):
@@ -226,9 +240,9 @@ def _by_selector(abi: list[dict[str, Any]]) -> dict[str, dict[str, Any]]:
     return answer
 
 
-def _signature_type(given: Mapping[str, Any]) -> str:
-    kind = str(given["type"])
+def _signature_type(fields: Mapping[str, Any]) -> str:
+    kind = str(fields["type"])
     if not kind.startswith("tuple"):
         return kind
-    inner = ",".join(_signature_type(part) for part in given["components"])
+    inner = ",".join(_signature_type(part) for part in fields["components"])
     return f"({inner}){kind.removeprefix('tuple')}"

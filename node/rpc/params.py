@@ -14,11 +14,11 @@ from typing import Any
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.errors import invalid_params
 
-PREFIX = "0x"
+HEX_PREFIX = "0x"
 WORD_CHARACTERS = 66
 MAX_SHOWN_CHARACTERS = 100
-HEX = re.compile(r"0x[0-9a-fA-F]*\Z")
-TAGS = ("latest", "earliest", "pending", "safe", "finalized")
+HEX_PATTERN = re.compile(r"0x[0-9a-fA-F]*\Z")
+BLOCK_TAGS = ("latest", "earliest", "pending", "safe", "finalized")
 MAX_UINT256 = 2**256 - 1
 MAX_UINT64 = 2**64 - 1
 MAX_FEE_WEI = 2**128 - 1
@@ -111,20 +111,20 @@ class Params:
 
 def parse_data(value: Any, name: str) -> bytes:
     """Parse a 0x-prefixed hex string into bytes."""
-    if isinstance(value, str) and value.startswith(PREFIX):
+    if isinstance(value, str) and value.startswith(HEX_PREFIX):
         try:
             # Use unhexlify, because bytes.fromhex would accept whitespace.
             return binascii.unhexlify(value[2:])
         except ValueError:
-            if HEX.match(value):
-                words = f"invalid {name}: hex string of odd length"
-                raise invalid_params(words) from None
+            if HEX_PATTERN.match(value):
+                message = f"invalid {name}: hex string of odd length"
+                raise invalid_params(message) from None
     raise invalid_params(f"invalid {name}: hex string without 0x prefix")
 
 
 def parse_hash(value: Any, name: str) -> Hash32:
     """Parse a 32-byte hash."""
-    if isinstance(value, str) and not value.startswith(PREFIX):
+    if isinstance(value, str) and not value.startswith(HEX_PREFIX):
         raise invalid_params(
             f"invalid {name}: json: cannot unmarshal hex string without 0x prefix "
             "into Go value of type common.Hash"
@@ -153,9 +153,9 @@ def parse_quantity(value: Any, name: str, most: int = MAX_UINT256) -> int:
     """Parse a hex quantity. A plain JSON integer is accepted too, as in anvil."""
     if isinstance(value, int) and not isinstance(value, bool):
         number = value
-    elif isinstance(value, str) and HEX.match(value) and len(value) > 2:
+    elif isinstance(value, str) and HEX_PATTERN.match(value) and len(value) > 2:
         number = int(value, 16)
-    elif isinstance(value, str) and value and not value.startswith(PREFIX):
+    elif isinstance(value, str) and value and not value.startswith(HEX_PREFIX):
         raise invalid_params(f"invalid {name}: hex string without 0x prefix")
     else:
         raise invalid_params(f"invalid {name}: expected a hex quantity")
@@ -166,17 +166,20 @@ def parse_quantity(value: Any, name: str, most: int = MAX_UINT256) -> int:
 
 def parse_slot(value: Any, name: str) -> int:
     """Parse a storage slot or value of at most 32 bytes. Odd-length hex is accepted."""
-    if isinstance(value, str) and value.startswith(PREFIX):
-        if not HEX.match(value):
-            raise invalid_params(f'invalid hex in {name}: "{shown(value)}"')
+    if isinstance(value, str) and value.startswith(HEX_PREFIX):
+        if not HEX_PATTERN.match(value):
+            raise invalid_params(
+                f'invalid hex in {name}: "{truncate_for_error(value)}"'
+            )
         if len(value) > WORD_CHARACTERS:
             raise invalid_params(
-                f'{name} too long (want at most 32 bytes): "{shown(value)}"'
+                f"{name} too long (want at most 32 bytes): "
+                f'"{truncate_for_error(value)}"'
             )
     return parse_quantity(value, name)
 
 
-def shown(value: str) -> str:
+def truncate_for_error(value: str) -> str:
     """Truncate a client's input for quoting in an error message."""
     if len(value) <= MAX_SHOWN_CHARACTERS:
         return value
@@ -199,8 +202,8 @@ def parse_block_id(value: Any, name: str) -> BlockId:
         value, name = number, "blockNumber"
         if isinstance(value, str) and len(value) == WORD_CHARACTERS:
             raise invalid_params(f"invalid {name}: number is out of range")
-    if isinstance(value, str) and value in TAGS:
+    if isinstance(value, str) and value in BLOCK_TAGS:
         return BlockId(tag=value)
-    if isinstance(value, str) and HEX.match(value) and len(value) == 66:
+    if isinstance(value, str) and HEX_PATTERN.match(value) and len(value) == 66:
         return BlockId(digest=parse_hash(value, name))
     return BlockId(number=parse_quantity(value, name, MAX_UINT64))

@@ -1,17 +1,17 @@
 """Shares the event loop between JSON-RPC clients and consensus, and sheds load.
 
-    ticket = Ticket(priority_of(methods))
+    ticket = RequestTicket(request_priority(methods))
     if not await scheduler.admit(ticket): ...  # refuse the request
-    await scheduler.proceed(ticket)            # between the steps of a long request
+    await scheduler.wait_for_slice(ticket)  # between the steps of a long request
 
 All requests together get one time slice per event loop iteration, so they delay a
 consensus message by at most one slice. Transactions are served first, then polls for
 receipts, then other reads. Requests of the same priority are served in arrival order.
 
 Overload is detected by applying CoDel (RFC 8289) to the event loop's lag. The node is
-overloaded when every iteration in the last INTERVAL_S took longer than TARGET_LAG_S.
-Normally, a request is refused after waiting MAX_QUEUE_DELAY_S. Under overload, reads
-are refused after the shorter INTERVAL_S.
+overloaded when every iteration in the last OVERLOAD_WINDOW_S took longer than
+TARGET_LAG_S. Normally, a request is refused after waiting MAX_QUEUE_DELAY_S. Under
+overload, reads are refused after the shorter OVERLOAD_WINDOW_S.
 """
 
 import asyncio
@@ -21,31 +21,31 @@ from enum import IntEnum
 from heapq import heappop, heappush
 from itertools import count
 
-SLICE_S = 0.001
+TIME_SLICE_S = 0.001
 """Seconds per event loop iteration that may be spent on JSON-RPC requests. Handling one
 consensus vote takes about the same time.
 """
-MIN_SHARE = 1 / 3
+MIN_LOOP_SHARE = 1 / 3
 """The minimum share of the event loop's time that JSON-RPC requests get, so that other
 work cannot starve them.
 
 The share is applied to the duration of the previous event loop iteration, capped at
-INTERVAL_S seconds.
+OVERLOAD_WINDOW_S seconds.
 """
 REQUESTS_PER_SLICE = 16
-"""Maximum number of requests that are started in one time slice of SLICE_S seconds.
-About this many cached reads can be served in that time.
+"""Maximum number of requests that are started in one time slice of TIME_SLICE_S
+seconds. About this many cached reads can be served in that time.
 """
-LONG_QUEUE = 256
+LONG_QUEUE_LENGTH = 256
 """A request queue counts as long above this many entries. While the event loop lags,
 long queues are served more slowly. One WebSocket client may have this many requests in
 flight.
 """
 TARGET_LAG_S = 0.005
-INTERVAL_S = 0.1
-"""The node counts as overloaded if every event loop iteration in the last INTERVAL_S
-seconds took longer than TARGET_LAG_S. Both values are the defaults of the CoDel queue
-management algorithm (RFC 8289).
+OVERLOAD_WINDOW_S = 0.1
+"""The node counts as overloaded if every event loop iteration in the last
+OVERLOAD_WINDOW_S seconds took longer than TARGET_LAG_S. Both values are the defaults of
+the CoDel queue management algorithm (RFC 8289).
 """
 MAX_QUEUE_DELAY_S = 1.0
 """A request is refused if it has been queued for longer than this many seconds. Clients
@@ -100,26 +100,26 @@ def urgent_calls(methods: Sequence[str]) -> set[int]:
     }
     if not transactions:
         return transactions
-    cheap = sorted(
+    cheap_reads = sorted(
         (CHEAP_READS.index(name), at)
         for at, name in enumerate(methods)
         if name in CHEAP_READS
     )
-    return transactions.union(at for _, at in cheap[:MAX_PROMOTED_READS])
+    return transactions.union(at for _, at in cheap_reads[:MAX_PROMOTED_READS])
 
 
-def priority_of(methods: Iterable[str]) -> Priority:
+def request_priority(methods: Iterable[str]) -> Priority:
     """Return the priority of calls that are queued together, given their method names.
     It is the priority of the least urgent call.
     """
     names = list(methods)
     if len(names) > 1 and len(urgent_calls(names)) == len(names):
         return Priority.TRANSACTION
-    found = (PRIORITIES.get(name, Priority.READ) for name in names)
-    return max(found, default=Priority.READ)
+    priorities = (PRIORITIES.get(name, Priority.READ) for name in names)
+    return max(priorities, default=Priority.READ)
 
 
-class Ticket:
+class RequestTicket:
     """A request's priority and arrival order. A long request reuses its ticket for each
     step, so that it keeps its place in the queue.
     """
@@ -133,12 +133,12 @@ class Ticket:
         self.arrived_s = time.monotonic()
 
 
-_Entry = tuple[int, int, Ticket, "asyncio.Future[None]"]
+_Entry = tuple[int, int, RequestTicket, "asyncio.Future[None]"]
 """An entry of a request queue, with four fields:
 
 - The request's arrival number.
 - A counter that orders the calls within one batch.
-- The request's `Ticket`.
+- The request's `RequestTicket`.
 - The future that wakes the request.
 """
 
@@ -165,26 +165,26 @@ class RequestScheduler:
         """Number of requests that started without queueing in the current event loop
         iteration.
         """
-        self._entries = count()
+        self._entry_counter = count()
         self._window = REQUESTS_PER_SLICE
         """Number of requests that a long queue may start per event loop iteration. A
-        queue is long above LONG_QUEUE entries. The number drops to one after a slow
-        iteration, and grows by one after each fast iteration.
+        queue is long above LONG_QUEUE_LENGTH entries. The number drops to one after a
+        slow iteration, and grows by one after each fast iteration.
         """
-        self._slice_s = SLICE_S
+        self._slice_s = TIME_SLICE_S
         self._slice_end_s: float | None = None
         self._iteration_began_s: float | None = None
         self._lagging_since_s: float | None = None
 
     @property
     def is_overloaded(self) -> bool:
-        """Whether every event loop iteration in the last INTERVAL_S seconds took longer
-        than TARGET_LAG_S.
+        """Whether every event loop iteration in the last OVERLOAD_WINDOW_S seconds took
+        longer than TARGET_LAG_S.
         """
         since_s = self._lagging_since_s
-        return since_s is not None and time.monotonic() - since_s >= INTERVAL_S
+        return since_s is not None and time.monotonic() - since_s >= OVERLOAD_WINDOW_S
 
-    async def admit(self, ticket: Ticket) -> bool:
+    async def admit(self, ticket: RequestTicket) -> bool:
         """Wait until a new request may run. Return False if it must be refused."""
         is_first = not any(self._waiting[: ticket.priority + 1])
         if is_first and self._unqueued < REQUESTS_PER_SLICE and self._has_time():
@@ -192,18 +192,20 @@ class RequestScheduler:
             return True
         return await self._wait(ticket, may_expire=True)
 
-    async def proceed(self, ticket: Ticket) -> None:
+    async def wait_for_slice(self, ticket: RequestTicket) -> None:
         """Wait until a request that was admitted may take its next step."""
         if any(self._waiting[: ticket.priority]) or not self._has_time():
             await self._wait(ticket, may_expire=False)
 
-    async def _wait(self, ticket: Ticket, may_expire: bool) -> bool:
+    async def _wait(self, ticket: RequestTicket, may_expire: bool) -> bool:
         loop, queue = asyncio.get_running_loop(), self._queues[ticket.priority]
         self._waiting[ticket.priority] += 1
         try:
             while True:
                 woken: asyncio.Future[None] = loop.create_future()
-                heappush(queue, (ticket.number, next(self._entries), ticket, woken))
+                heappush(
+                    queue, (ticket.number, next(self._entry_counter), ticket, woken)
+                )
                 self._watch_iteration()
                 await woken
                 if may_expire and self._has_expired(ticket):
@@ -213,9 +215,9 @@ class RequestScheduler:
         finally:
             self._waiting[ticket.priority] -= 1
 
-    def _has_expired(self, ticket: Ticket) -> bool:
+    def _has_expired(self, ticket: RequestTicket) -> bool:
         is_shed = ticket.priority is Priority.READ and self.is_overloaded
-        limit_s = INTERVAL_S if is_shed else MAX_QUEUE_DELAY_S
+        limit_s = OVERLOAD_WINDOW_S if is_shed else MAX_QUEUE_DELAY_S
         return self.sheds_load and time.monotonic() - ticket.arrived_s > limit_s
 
     def _has_time(self) -> bool:
@@ -251,7 +253,9 @@ class RequestScheduler:
         else:
             self._lagging_since_s = self._lagging_since_s or now_s
             self._window = 1
-        self._slice_s = max(SLICE_S, MIN_SHARE * min(lag_s, INTERVAL_S))
+        self._slice_s = max(
+            TIME_SLICE_S, MIN_LOOP_SHARE * min(lag_s, OVERLOAD_WINDOW_S)
+        )
         if any(self._waiting) or self._lagging_since_s is not None:
             self._wake()
             self._watch_iteration()
@@ -269,13 +273,15 @@ class RequestScheduler:
         reads waiting indefinitely.
         """
         sending, *others = self._queues
-        most = round(REQUESTS_PER_SLICE * self._slice_s / SLICE_S)
-        for _ in range(min(most, len(sending))):
+        max_requests = round(REQUESTS_PER_SLICE * self._slice_s / TIME_SLICE_S)
+        for _ in range(min(max_requests, len(sending))):
             _wake_first(sending)
         left = REQUESTS_PER_SLICE
         for queue in others:
-            places = self._window if len(queue) > LONG_QUEUE else REQUESTS_PER_SLICE
-            for _ in range(min(places, len(queue))):
+            slot_count = (
+                self._window if len(queue) > LONG_QUEUE_LENGTH else REQUESTS_PER_SLICE
+            )
+            for _ in range(min(slot_count, len(queue))):
                 if left <= 0 and not self._has_expired(queue[0][2]):
                     break
                 _wake_first(queue)

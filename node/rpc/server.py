@@ -15,51 +15,56 @@ from typing import Literal, cast
 
 from aiohttp import web
 
-from chandlery.common.connections import server_tls
-from chandlery.common.ports import EVERYWHERE, listen_everywhere, remedy, why_taken
+from chandlery.common.connections import wrap_server_tls
+from chandlery.common.ports import (
+    WILDCARD_HOSTS,
+    bind_error_advice,
+    describe_bind_error,
+    listen_dual_stack,
+)
 from chandlery.node.config import RpcConfig
 from chandlery.node.rpc.access import (
     RPC_PATHS,
-    Hosts,
-    Origins,
-    Siblings,
+    FallbackNodes,
+    HostAllowlist,
+    OriginPolicy,
     Token,
     TrustedProxies,
-    is_address,
+    is_ip_literal,
     is_loopback,
 )
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import Dispatcher
-from chandlery.node.rpc.errors import LIMIT_EXCEEDED, error_answer
+from chandlery.node.rpc.errors import LIMIT_EXCEEDED, encode_error_response
 from chandlery.node.rpc.gate import RequestGate
 from chandlery.node.rpc.http import (
     MAX_PIPELINED_BYTES,
     BodyRefused,
     Connection,
     HttpServer,
+    error_response,
     json_response,
-    last_words,
+    raw_error_response,
     read_body,
-    refusal,
     retry_later,
-    send,
+    send_response,
 )
 from chandlery.node.rpc.pages import Pages
-from chandlery.node.rpc.params import shown
-from chandlery.node.rpc.scheduler import Priority, Ticket
+from chandlery.node.rpc.params import truncate_for_error
+from chandlery.node.rpc.scheduler import Priority, RequestTicket
 from chandlery.node.rpc.websocket import SocketClient, new_socket
 
 MAX_CONNECTIONS = 4_000
-SHARE_OF_DESCRIPTORS = 3
+DESCRIPTOR_SHARE_DIVISOR = 3
 """Each JSON-RPC port may use one third of the process's file descriptors. With both the
 private and the public port open, one third remains for peer connections and files.
 """
-LEAST_HANDSHAKES = 16
+MIN_CONCURRENT_HANDSHAKES = 16
 """Number of concurrent TLS handshakes that the server allows even when it is at its
 connection limit. The server can send its "too many connections" error only after a
 completed handshake.
 """
-BACKLOG = 1_024
+LISTEN_BACKLOG = 1_024
 """The listen backlog: the maximum number of connections waiting to be accepted."""
 
 
@@ -70,7 +75,7 @@ def connection_limit() -> int:
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if descriptors == resource.RLIM_INFINITY:
         return MAX_CONNECTIONS
-    return min(MAX_CONNECTIONS, descriptors // SHARE_OF_DESCRIPTORS)
+    return min(MAX_CONNECTIONS, descriptors // DESCRIPTOR_SHARE_DIVISOR)
 
 
 async def listen(
@@ -82,25 +87,27 @@ async def listen(
     descriptors free for the node's peer connections and files.
     """
 
-    def protocol() -> asyncio.Protocol:
+    def make_protocol() -> asyncio.Protocol:
         if len(http.open) >= most:
-            return _Refusing(most)
+            return _RejectingProtocol(most)
         return http()
 
-    first: Callable[[], asyncio.Protocol] = protocol
+    first: Callable[[], asyncio.Protocol] = make_protocol
     if tls is not None:
-        handshakes = _Handshakes(protocol, tls, lambda: most - len(http.open))
+        handshakes = _TlsHandshakeLimiter(
+            make_protocol, tls, lambda: most - len(http.open)
+        )
         first = lambda: handshakes  # noqa: E731
     loop = asyncio.get_running_loop()
-    if host in EVERYWHERE:
-        listening = listen_everywhere(port, BACKLOG)
-        return await loop.create_server(first, sock=listening, backlog=BACKLOG)
+    if host in WILDCARD_HOSTS:
+        listening = listen_dual_stack(port, LISTEN_BACKLOG)
+        return await loop.create_server(first, sock=listening, backlog=LISTEN_BACKLOG)
     return await loop.create_server(
-        first, host, port, reuse_address=True, backlog=BACKLOG
+        first, host, port, reuse_address=True, backlog=LISTEN_BACKLOG
     )
 
 
-class _Handshakes(asyncio.Protocol):
+class _TlsHandshakeLimiter(asyncio.Protocol):
     """Starts the TLS handshake on each new connection, and limits the number of
     unfinished handshakes.
 
@@ -116,14 +123,14 @@ class _Handshakes(asyncio.Protocol):
     ) -> None:
         self._protocol = protocol
         self._context = context
-        self._room = room
+        self._free_slots = room
         self._unserved: dict[asyncio.Transport, None] = {}
         """The connections that are not being served, oldest first. Each one is either
         still in its TLS handshake or was refused at the connection limit.
         """
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        while len(self._unserved) >= max(self._room(), LEAST_HANDSHAKES):
+        while len(self._unserved) >= max(self._free_slots(), MIN_CONCURRENT_HANDSHAKES):
             oldest = next(iter(self._unserved))
             del self._unserved[oldest]
             oldest.abort()
@@ -136,29 +143,29 @@ class _Handshakes(asyncio.Protocol):
             # Stop tracking the connection, unless it was refused at the connection
             # limit. A refused client may never disconnect, so the server may have to
             # abort its connection later.
-            if done.exception() or not isinstance(application, _Refusing):
+            if done.exception() or not isinstance(application, _RejectingProtocol):
                 self._unserved.pop(new, None)
 
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         done.add_done_callback(on_end)
-        tls = server_tls(application, self._context, done)
+        tls = wrap_server_tls(application, self._context, done)
         new.set_protocol(tls)
         tls.connection_made(new)
 
 
-class _Refusing(asyncio.Protocol):
+class _RejectingProtocol(asyncio.Protocol):
     """The protocol for clients beyond the connection limit: it sends HTTP 503 and
     disconnects.
     """
 
     def __init__(self, most: int) -> None:
-        self._most = most
+        self._max_connections = most
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        words = f"{self._most} connections already"
+        message = f"{self._max_connections} connections already"
         # uvloop's transports do not subclass asyncio.Transport.
         refused = cast("asyncio.Transport", transport)
-        refused.write(last_words(503, words, LIMIT_EXCEEDED))
+        refused.write(raw_error_response(503, message, LIMIT_EXCEEDED))
         refused.close()
 
 
@@ -167,8 +174,8 @@ FRONT_PAGES = ("explorer", "shop")
 """The web pages to which the path / redirects, in order of preference. The first
 available page is used.
 """
-IF_TAKEN = "end what uses the port, or choose another; port 0 takes a free one"
-HOW_TO_ASK = "use POST for JSON-RPC, or GET to open a WebSocket"
+PORT_IN_USE_HINT = "end what uses the port, or choose another; port 0 takes a free one"
+USAGE_HINT = "use POST for JSON-RPC, or GET to open a WebSocket"
 
 
 class RpcAddressTaken(Exception):
@@ -188,7 +195,7 @@ class RpcServer:
         dispatcher: Dispatcher,
         config: RpcConfig,
         tls: ssl.SSLContext | None = None,
-        siblings: Siblings | None = None,
+        siblings: FallbackNodes | None = None,
         pages: Pages | None = None,
         gate: RequestGate | None = None,
         front_pages: tuple[str, ...] = FRONT_PAGES,
@@ -199,10 +206,10 @@ class RpcServer:
         self._chain = chain
         self._config = config
         self._pages = pages
-        self._hosts = Hosts(config.allowed_hosts)
+        self._hosts = HostAllowlist(config.allowed_hosts)
         self._is_public = not is_loopback(config.host)
-        self._origins = Origins(
-            config.cors_origins, (siblings or Siblings(None)).is_one
+        self._origins = OriginPolicy(
+            config.cors_origins, (siblings or FallbackNodes(None)).is_local_origin
         )
         self._token = Token(config.token)
         self._proxies = TrustedProxies(config.trusted_proxies)
@@ -220,14 +227,15 @@ class RpcServer:
     async def start(self) -> None:
         """Bind and serve. Raises RpcAddressTaken."""
         host, port = self._config.host, self._config.port
-        self._http = HttpServer(self._handle)
+        self._http = HttpServer(self._handle_request)
         try:
             limit = connection_limit()
             self._listener = await listen(self._http, host, port, limit, self._tls)
         except OSError as error:
             raise RpcAddressTaken(
-                f"JSON-RPC cannot listen on {host}:{port} ({why_taken(error)}): "
-                + remedy(error, IF_TAKEN)
+                f"JSON-RPC cannot listen on {host}:{port} "
+                f"({describe_bind_error(error)}): "
+                + bind_error_advice(error, PORT_IN_USE_HINT)
             ) from None
         self.port = self._listener.sockets[0].getsockname()[1]
 
@@ -242,55 +250,58 @@ class RpcServer:
                 await asyncio.gather(*closing, return_exceptions=True)
         await self._http.close(SHUTDOWN_TIMEOUT_S)
 
-    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        refused = self._refuse(request)
+    async def _handle_request(self, request: web.BaseRequest) -> web.StreamResponse:
+        refused = self._access_error(request)
         if refused is None and request.method == "POST" and request.path == "/":
-            response = await self._answer(request)
+            response = await self._serve_rpc(request)
         else:
             if request.content.is_eof():
-                cast("Connection", request.protocol).expect(MAX_PIPELINED_BYTES)
+                cast("Connection", request.protocol).allow_bytes(MAX_PIPELINED_BYTES)
             is_probe = _is_health_check(request)
             priority = Priority.POLL if is_probe else Priority.READ
             # Wait for a turn in the request queue, and ignore the result of `admit`.
             # Page loads, health checks and WebSocket upgrades are served even under
             # overload.
-            await self.gate.scheduler.admit(Ticket(priority))
+            await self.gate.scheduler.admit(RequestTicket(priority))
             if is_probe:
-                response = _healthy(request)
+                response = _health_response(request)
             elif refused is not None:
                 response = refused
             elif not _wants_websocket(request):
-                response = self._page(request)
-            elif (refused := self._refuse_websocket(request)) is not None:
+                response = self._serve_page(request)
+            elif (refused := self._websocket_error(request)) is not None:
                 response = refused
             else:
                 return await self._serve_websocket(request)
         self._origins.add_cors_headers(request, response)
-        return await send(request, response, self.gate)
+        return await send_response(request, response, self.gate)
 
-    def _refuse(self, request: web.BaseRequest) -> web.Response | None:
+    def _access_error(self, request: web.BaseRequest) -> web.Response | None:
         """Return an error response if the host, origin or token check fails."""
         host = request.headers.get("Host", "")
-        if not (self._hosts.allow(host) or (self._is_public and is_address(host))):
-            return refusal(
+        if not (
+            self._hosts.is_allowed(host) or (self._is_public and is_ip_literal(host))
+        ):
+            return error_response(
                 403,
-                f"host {shown(host)!r} is not allowed; add it to [rpc] allowed_hosts",
+                f"host {truncate_for_error(host)!r} is not allowed; add it to [rpc] "
+                "allowed_hosts",
             )
-        if not self._origins.may_command(request):
-            return refusal(
+        if not self._origins.passes_csrf_check(request):
+            return error_response(
                 403,
-                f"a web page of {_origin_of(request)!r} has to send Content-Type: "
+                f"a web page of {_request_origin(request)!r} has to send Content-Type: "
                 "application/json, or be listed in [rpc] cors_origins",
             )
-        return self._token.refuse(request)
+        return self._token.unauthorized_response(request)
 
-    async def _answer(self, request: web.BaseRequest) -> web.Response:
+    async def _serve_rpc(self, request: web.BaseRequest) -> web.Response:
         try:
             body = await read_body(request, self.gate, self._config.max_body_bytes)
         except BodyRefused as refused:
             return refused.response
         try:
-            reply = await self.gate.answer(body, self._proxies.client_of(request))
+            reply = await self.gate.handle(body, self._proxies.client_address(request))
         finally:
             self.gate.requests.resize(len(body), 0)
         if reply.retry_after_s:
@@ -299,7 +310,7 @@ class RpcServer:
             return web.Response(status=204)
         return json_response(reply.body)
 
-    def _page(self, request: web.BaseRequest) -> web.Response:
+    def _serve_page(self, request: web.BaseRequest) -> web.Response:
         """Answer a request that is neither JSON-RPC nor a WebSocket upgrade, such as
         one for a web page. Redirects use relative URLs, so that they also work when a
         reverse proxy serves the node under a path prefix.
@@ -313,29 +324,31 @@ class RpcServer:
                 if request.path == "/" and name in self._pages.names:
                     return web.Response(status=302, headers={"Location": f"{name}/"})
         if request.path in RPC_PATHS or request.method == "CONNECT":
-            return refusal(405, HOW_TO_ASK)
-        return refusal(404, "JSON-RPC is served at /")
+            return error_response(405, USAGE_HINT)
+        return error_response(404, "JSON-RPC is served at /")
 
-    def _refuse_websocket(self, request: web.BaseRequest) -> web.Response | None:
+    def _websocket_error(self, request: web.BaseRequest) -> web.Response | None:
         if request.path not in RPC_PATHS:
-            return refusal(404, "JSON-RPC is served at /")
+            return error_response(404, "JSON-RPC is served at /")
         if not self._origins.is_trusted(request):
-            origin = _origin_of(request)
-            return refusal(403, f"origin {origin!r} is not in [rpc] cors_origins")
+            origin = _request_origin(request)
+            return error_response(
+                403, f"origin {origin!r} is not in [rpc] cors_origins"
+            )
         if len(self._sockets) >= self._config.max_websockets:
-            words = f"{self._config.max_websockets} WebSocket clients already"
-            return retry_later(error_answer(LIMIT_EXCEEDED, words))
+            message = f"{self._config.max_websockets} WebSocket clients already"
+            return retry_later(encode_error_response(LIMIT_EXCEEDED, message))
         return None
 
     async def _serve_websocket(self, request: web.BaseRequest) -> web.StreamResponse:
         socket = new_socket(request, self._config.max_body_bytes)
         if socket is None:
-            refused = refusal(400, "this is not a valid WebSocket handshake")
+            refused = error_response(400, "this is not a valid WebSocket handshake")
             refused.headers["Sec-WebSocket-Version"] = "13"
             return refused
         connection = cast("Connection", request.protocol)
-        connection.expect(math.inf)
-        address = self._proxies.client_of(request)
+        connection.allow_bytes(math.inf)
+        address = self._proxies.client_address(request)
         self._sockets.add(socket)
         try:
             await socket.prepare(request)
@@ -362,10 +375,10 @@ def _is_health_check(request: web.BaseRequest) -> bool:
     )
 
 
-def _healthy(request: web.BaseRequest) -> web.Response:
+def _health_response(request: web.BaseRequest) -> web.Response:
     if request.method == "OPTIONS":
         return web.Response(status=204)
-    return web.Response(text=f"{HOW_TO_ASK}\n")
+    return web.Response(text=f"{USAGE_HINT}\n")
 
 
 def _wants_websocket(request: web.BaseRequest) -> bool:
@@ -373,5 +386,5 @@ def _wants_websocket(request: web.BaseRequest) -> bool:
     return request.method == "GET" and upgrade.lower() == "websocket"
 
 
-def _origin_of(request: web.BaseRequest) -> str:
-    return shown(request.headers.get("Origin", "another site"))
+def _request_origin(request: web.BaseRequest) -> str:
+    return truncate_for_error(request.headers.get("Origin", "another site"))

@@ -60,21 +60,24 @@ class RpcService:
         limits = config.call_gas_cap, config.call_timeout_ms
         state = StateMethods(chain, *limits)
         for table in (
-            blocks.table(),
-            ChainMethods(chain).table(),
-            ProofMethods(chain).table(),
-            state.table(),
-            SimulationMethods(chain, *limits).table(),
-            TracingMethods(chain, *limits).table(),
-            FillingMethods(chain, config.call_gas_cap).table(),
-            self._transactions.table(),
-            self._logs.table(),
+            blocks.method_table(),
+            ChainMethods(chain).method_table(),
+            ProofMethods(chain).method_table(),
+            state.method_table(),
+            SimulationMethods(chain, *limits).method_table(),
+            TracingMethods(chain, *limits).method_table(),
+            FillingMethods(chain, config.call_gas_cap).method_table(),
+            self._transactions.method_table(),
+            self._logs.method_table(),
             more_methods or {},
         ):
             methods.update(table)
-        self.call_at_once = state.call_at_once
-        self._bulk = {**state.bulk(), **self._transactions.bulk()}
-        self.dispatcher = Dispatcher(methods, config.max_batch, self._bulk)
+        self.call_inline = state.call_inline
+        self._bulk_handlers = {
+            **state.bulk_handlers(),
+            **self._transactions.bulk_handlers(),
+        }
+        self.dispatcher = Dispatcher(methods, config.max_batch, self._bulk_handlers)
         self._chain = chain
         self._config = config
         self._directory = directory
@@ -83,7 +86,7 @@ class RpcService:
 
     async def start(self) -> None:
         """Start listening, and set `port` to the bound port. Raises RpcAddressTaken."""
-        from chandlery.node.rpc.access import Siblings
+        from chandlery.node.rpc.access import FallbackNodes
         from chandlery.node.rpc.pages import Pages
         from chandlery.node.rpc.server import RpcServer
 
@@ -97,7 +100,7 @@ class RpcService:
         folder = self._directory
         server = RpcServer(
             *(self._chain, self.dispatcher, self._config),
-            siblings=Siblings(folder),
+            siblings=FallbackNodes(folder),
             pages=Pages(facts, folder, (), self._public_urls),
             gate=self._new_gate(self.dispatcher, self._config),
         )
@@ -118,7 +121,7 @@ class RpcService:
 
     def _public_server(self, public: PublicConfig, pages: "Pages") -> "RpcServer":
         from chandlery.node.rpc.access import (
-            RenewedCertificate,
+            ReloadingCertificate,
             public_methods,
             public_settings,
         )
@@ -126,14 +129,14 @@ class RpcService:
 
         names = public_methods(self.dispatcher.methods)
         dispatcher = Dispatcher(
-            self.dispatcher.handlers(names), self._config.max_batch, self._bulk
+            self.dispatcher.handlers(names), self._config.max_batch, self._bulk_handlers
         )
         # Count the requests of both ports in the same metric.
-        dispatcher.requests = self.dispatcher.requests
+        dispatcher.request_counts = self.dispatcher.request_counts
         dispatcher.cache = self.dispatcher.cache
         tls = None
         if public.certificate:
-            tls = RenewedCertificate(self._directory or Path(), public).context
+            tls = ReloadingCertificate(self._directory or Path(), public).context
         settings = public_settings(self._config, public)
         gate = self._new_gate(dispatcher, settings)
         return RpcServer(

@@ -10,7 +10,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from chandlery.common.ethereum import rlp
-from chandlery.node.chain.hardforks import Rules, fork_at
+from chandlery.node.chain.hardforks import EvmRules, fork_at
 from chandlery.node.chain.transaction import (
     ACCESS_LIST,
     BLOB,
@@ -21,12 +21,12 @@ from chandlery.node.chain.transaction import (
     decode_authorization,
 )
 from chandlery.node.execution.executor import Call, CallResult
-from chandlery.node.execution.validation import problem_of_blobs
+from chandlery.node.execution.validation import blob_hash_error
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 from chandlery.node.rpc.call_arguments import (
-    BLOB_FEE,
-    BLOB_TYPE,
-    check_chain,
+    BLOB_FEE_FIELD,
+    BLOB_TYPE_VALUES,
+    check_chain_id,
     parse_call,
     raise_on_failure,
     refuse_blobs,
@@ -41,20 +41,22 @@ def signing_payload(tx: Transaction) -> bytes:
     """Return the bytes whose keccak hash is signed."""
     if tx.type == LEGACY:
         chain_id = rlp.from_int(tx.chain_id or 0)
-        return rlp.encode([*_legacy(tx), chain_id, b"", b""])
-    return bytes((tx.type,)) + rlp.encode(_typed(tx))
+        return rlp.encode([*_legacy_fields(tx), chain_id, b"", b""])
+    return bytes((tx.type,)) + rlp.encode(_typed_fields(tx))
 
 
 def encode_signed(tx: Transaction, y_parity: int, r: int, s: int) -> bytes:
     """Return the raw transaction with the given signature."""
-    words = [rlp.from_int(r), rlp.from_int(s)]
+    signature_fields = [rlp.from_int(r), rlp.from_int(s)]
     if tx.type == LEGACY:
         v = rlp.from_int(35 + 2 * (tx.chain_id or 0) + y_parity)
-        return rlp.encode([*_legacy(tx), v, *words])
-    return bytes((tx.type,)) + rlp.encode([*_typed(tx), rlp.from_int(y_parity), *words])
+        return rlp.encode([*_legacy_fields(tx), v, *signature_fields])
+    return bytes((tx.type,)) + rlp.encode(
+        [*_typed_fields(tx), rlp.from_int(y_parity), *signature_fields]
+    )
 
 
-def _legacy(tx: Transaction) -> list[rlp.Item]:
+def _legacy_fields(tx: Transaction) -> list[rlp.RlpItem]:
     return [
         rlp.from_int(tx.nonce),
         rlp.from_int(tx.max_fee),
@@ -65,12 +67,12 @@ def _legacy(tx: Transaction) -> list[rlp.Item]:
     ]
 
 
-def _typed(tx: Transaction) -> list[rlp.Item]:
+def _typed_fields(tx: Transaction) -> list[rlp.RlpItem]:
     fees = [rlp.from_int(tx.max_fee)]
     if tx.type != ACCESS_LIST:
         fees.insert(0, rlp.from_int(tx.priority_fee))
-    access: list[rlp.Item] = [[at, list(slots)] for at, slots in tx.access_list]
-    fields: list[rlp.Item] = [
+    access: list[rlp.RlpItem] = [[at, list(slots)] for at, slots in tx.access_list]
+    fields: list[rlp.RlpItem] = [
         rlp.from_int(tx.chain_id or 0),
         rlp.from_int(tx.nonce),
         *fees,
@@ -98,10 +100,10 @@ def _typed(tx: Transaction) -> list[rlp.Item]:
 
 SUGGESTED_PRIORITY_FEE_WEI = 1_000_000_000
 """The tip that wallets offer by default. On an idle chain any tip is enough."""
-FEE_HEADROOM = 2
+FEE_HEADROOM_FACTOR = 2
 
 
-async def fill(
+async def fill_transaction(
     chain: Chain, request: Mapping[str, Any], gas_cap: int
 ) -> tuple[Call, Transaction]:
     """Return the call and the unsigned transaction for a request.
@@ -109,7 +111,7 @@ async def fill(
     Missing fields default as in geth: the next nonce, a maximum fee of twice the next
     base fee plus the suggested tip, and an estimated gas limit. Raises RpcError.
     """
-    check_chain(chain.chain_id, request)
+    check_chain_id(chain.chain_id, request)
     if not chain.has_blobs:
         refuse_blobs(request)
     call = parse_call(request, min(gas_cap, chain.head.gas_limit))
@@ -120,13 +122,15 @@ async def fill(
     priority_fee, max_fee = _fees(chain, request)
     gas = call.gas
     if request.get("gas") is None:
-        gas = await _estimate(chain, call)
+        gas = await _estimate_gas(chain, call)
     else:
         gas = parse_quantity(request["gas"], "gas", MAX_UINT64)
     fees = priority_fee, max_fee
-    kind, chain_id = type_of(request, call), chain.chain_id
+    kind, chain_id = transaction_type(request, call), chain.chain_id
     nonce = await _nonce(chain, request, call.sender)
-    return call, unsigned(replace(call, gas=gas), kind, chain_id, nonce, fees)
+    return call, unsigned_transaction(
+        replace(call, gas=gas), kind, chain_id, nonce, fees
+    )
 
 
 def _with_blobs(chain: Chain, call: Call, request: Mapping[str, Any]) -> Call:
@@ -137,15 +141,15 @@ def _with_blobs(chain: Chain, call: Call, request: Mapping[str, Any]) -> Call:
     if not call.blob_hashes:
         return call
     fork = fork_at(chain.forks, chain.head.number + 1)
-    if problem := problem_of_blobs(call.blob_hashes, Rules(fork)):
+    if problem := blob_hash_error(call.blob_hashes, EvmRules(fork)):
         raise server_error(problem)
-    if request.get(BLOB_FEE) is not None:
+    if request.get(BLOB_FEE_FIELD) is not None:
         return call
     price = chain.blob_base_fee(chain.rules.excess_blob_gas_after(chain.head))
-    return replace(call, blob_fee=FEE_HEADROOM * price)
+    return replace(call, blob_fee=FEE_HEADROOM_FACTOR * price)
 
 
-def unsigned(
+def unsigned_transaction(
     call: Call, kind: int, chain_id: int, nonce: int, fees: tuple[int, int]
 ) -> Transaction:
     """Return the unsigned transaction for a call. `fees` is (priority fee, max fee)."""
@@ -186,20 +190,20 @@ def _fees(chain: Chain, request: Mapping[str, Any]) -> tuple[int, int]:
         max_fee = parse_quantity(request["maxFeePerGas"], "maxFeePerGas", MAX_FEE_WEI)
         tip = min(tip, max_fee)
     if request.get("maxPriorityFeePerGas") is not None:
-        given = request["maxPriorityFeePerGas"]
-        tip = parse_quantity(given, "maxPriorityFeePerGas", MAX_FEE_WEI)
+        tip_field = request["maxPriorityFeePerGas"]
+        tip = parse_quantity(tip_field, "maxPriorityFeePerGas", MAX_FEE_WEI)
     if max_fee is None:
-        max_fee = FEE_HEADROOM * base_fee + tip
+        max_fee = FEE_HEADROOM_FACTOR * base_fee + tip
     if tip > max_fee:
         raise server_error(f"maxFeePerGas ({max_fee}) < maxPriorityFeePerGas ({tip})")
     return tip, max_fee
 
 
-def type_of(request: Mapping[str, Any], call: Call) -> int:
+def transaction_type(request: Mapping[str, Any], call: Call) -> int:
     """Return the transaction type that the request's fields require."""
     if call.authorizations:
         return SET_CODE
-    if call.blob_hashes or request.get("type") in BLOB_TYPE:
+    if call.blob_hashes or request.get("type") in BLOB_TYPE_VALUES:
         return BLOB
     if request.get("gasPrice") is not None:
         return ACCESS_LIST if request.get("accessList") is not None else LEGACY
@@ -215,10 +219,10 @@ async def _nonce(chain: Chain, request: Mapping[str, Any], sender: Address) -> i
     return await chain.read(lambda: chain.next_nonce(sender))
 
 
-async def _estimate(chain: Chain, call: Call) -> int:
+async def _estimate_gas(chain: Chain, call: Call) -> int:
     free = replace(call, gas_price=0, blob_fee=0)
-    env, view = await chain.state_to_come(call.sender)
-    result = await chain.blocking(lambda: view.estimate_gas(free, env, {}))
+    env, view = await chain.next_state_for(call.sender)
+    result = await chain.run_blocking(lambda: view.estimate_gas(free, env, {}))
     if isinstance(result, CallResult):
         raise_on_failure(result)
         raise server_error("gas required exceeds allowance")
@@ -228,7 +232,7 @@ async def _estimate(chain: Chain, call: Call) -> int:
 class SenderLocks:
     """One first-in, first-out lock per transaction sender, for use on one event loop.
 
-        async with locks.of(sender):
+        async with locks.lock_for(sender):
             ...  # fill the transaction, sign it, give it to the pool
 
     Hold the lock from reading the sender's next nonce until the pool has the
@@ -241,7 +245,7 @@ class SenderLocks:
         # not grow with the number of senders.
         self._locks: WeakValueDictionary[Address, asyncio.Lock] = WeakValueDictionary()
 
-    def of(self, sender: Address) -> asyncio.Lock:
+    def lock_for(self, sender: Address) -> asyncio.Lock:
         """Return the sender's lock. Hold it until the pool has the transaction."""
         lock = self._locks.get(sender)
         if lock is None:

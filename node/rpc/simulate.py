@@ -35,7 +35,7 @@ from chandlery.node.execution.executor import (
     BlockEnv,
     Call,
     CallResult,
-    Scratch,
+    ScratchState,
     StateView,
     TraceError,
     TracerConfig,
@@ -44,12 +44,12 @@ from chandlery.node.primitives.keccak import keccak256, to_checksum_address
 from chandlery.node.primitives.trie import list_root
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 from chandlery.node.rpc.call_arguments import (
-    check_chain,
+    check_chain_id,
     override_env,
     parse_call,
     parse_overrides,
     refuse_blobs,
-    reverted,
+    revert_error,
     with_blobs,
 )
 from chandlery.node.rpc.chain import Chain
@@ -74,22 +74,26 @@ from chandlery.node.rpc.params import (
     parse_hash,
     parse_quantity,
 )
-from chandlery.node.rpc.signing import encode_signed, type_of, unsigned
+from chandlery.node.rpc.signing import (
+    encode_signed,
+    transaction_type,
+    unsigned_transaction,
+)
 
 MAX_BLOCKS = 256
 MAX_CALLS = 5_000
 BLOCK_TIME_S = 12
 """The default interval between simulated blocks, as in geth."""
 
-BLOCK_NUMBER = -38020
-BLOCK_TIMESTAMP = -38021
+INVALID_BLOCK_NUMBER = -38020
+INVALID_BLOCK_TIMESTAMP = -38021
 TOO_MANY_BLOCKS = -38026
 
 FLAGS = ("validation", "traceTransfers", "returnFullTransactions")
 
 
 @dataclass(frozen=True, slots=True)
-class AskedBlock:
+class RequestedBlock:
     """One block that an eth_simulateV1 request asks to simulate: its number, timestamp,
     overrides and calls.
     """
@@ -109,7 +113,7 @@ class AskedBlock:
 class SimulationRequest:
     """A parsed eth_simulateV1 request: the blocks to simulate and the options."""
 
-    blocks: tuple[AskedBlock, ...]
+    blocks: tuple[RequestedBlock, ...]
     validation: bool = False
     trace_transfers: bool = False
     full_transactions: bool = False
@@ -119,38 +123,38 @@ def parse_simulation(raw: Mapping[str, Any], base: Header) -> SimulationRequest:
     """Parse an eth_simulateV1 request. `base` is the header of the real block that the
     simulated blocks follow. Raises RpcError.
     """
-    listed = raw.get("blockStateCalls")
-    if not isinstance(listed, list) or not listed:
+    block_calls = raw.get("blockStateCalls")
+    if not isinstance(block_calls, list) or not block_calls:
         raise invalid_params("empty input: blockStateCalls is a list of blocks")
-    if len(listed) > MAX_BLOCKS:
+    if len(block_calls) > MAX_BLOCKS:
         raise RpcError(TOO_MANY_BLOCKS, f"too many blocks: at most {MAX_BLOCKS}")
     for name in FLAGS:
         if not isinstance(raw.get(name, False), bool):
             raise invalid_params(f"invalid {name}: expected a boolean")
-    blocks = [_parse_block(item) for item in listed]
+    blocks = [_parse_block(item) for item in block_calls]
     if sum(len(block.calls) for block in blocks) > MAX_CALLS:
         raise RpcError(TOO_MANY_BLOCKS, f"too many calls: at most {MAX_CALLS}")
     return SimulationRequest(
-        _in_order(blocks, base),
+        _assign_numbers_and_times(blocks, base),
         raw.get("validation", False),
         raw.get("traceTransfers", False),
         raw.get("returnFullTransactions", False),
     )
 
 
-def _parse_block(raw: Any) -> AskedBlock:
+def _parse_block(raw: Any) -> RequestedBlock:
     if not isinstance(raw, dict):
         raise invalid_params("invalid blockStateCalls: expected objects")
-    env = dict(_object(raw, "blockOverrides"))
+    env = dict(_optional_object(raw, "blockOverrides"))
     if env.pop("withdrawals", None):
         raise server_error("withdrawals are not simulated: this chain has none")
     number, time = env.pop("number", None), env.pop("time", None)
     root = env.pop("beaconRoot", None)
-    accounts = _object(raw, "stateOverrides")
+    accounts = _optional_object(raw, "stateOverrides")
     calls = raw.get("calls") or []
     if not isinstance(calls, list) or not all(isinstance(c, dict) for c in calls):
         raise invalid_params("invalid calls: expected a list of objects")
-    return AskedBlock(
+    return RequestedBlock(
         number=-1 if number is None else parse_quantity(number, "number", MAX_UINT64),
         timestamp=-1 if time is None else parse_quantity(time, "time", MAX_UINT64),
         env=env,
@@ -162,38 +166,42 @@ def _parse_block(raw: Any) -> AskedBlock:
     )
 
 
-def _object(raw: Mapping[str, Any], name: str) -> Mapping[str, Any]:
-    found = raw.get(name)
-    if found is None:
+def _optional_object(raw: Mapping[str, Any], name: str) -> Mapping[str, Any]:
+    value = raw.get(name)
+    if value is None:
         return {}
-    if not isinstance(found, dict):
+    if not isinstance(value, dict):
         raise invalid_params(f"invalid {name}: expected an object")
-    return found
+    return value
 
 
-def _in_order(blocks: list[AskedBlock], base: Header) -> tuple[AskedBlock, ...]:
+def _assign_numbers_and_times(
+    blocks: list[RequestedBlock], base: Header
+) -> tuple[RequestedBlock, ...]:
     """Assign numbers and timestamps to the simulated blocks. If the request skips block
     numbers, insert empty blocks for them, as geth does. Raises RpcError.
     """
-    answer: list[AskedBlock] = []
+    answer: list[RequestedBlock] = []
     number, time = base.number, base.timestamp
     for block in blocks:
-        wanted = number + 1 if block.number < 0 else block.number
-        if wanted <= number:
-            message = f"block numbers must be in order: {wanted} <= {number}"
-            raise RpcError(BLOCK_NUMBER, message)
-        if wanted - base.number > MAX_BLOCKS:
+        target_number = number + 1 if block.number < 0 else block.number
+        if target_number <= number:
+            message = f"block numbers must be in order: {target_number} <= {number}"
+            raise RpcError(INVALID_BLOCK_NUMBER, message)
+        if target_number - base.number > MAX_BLOCKS:
             raise RpcError(TOO_MANY_BLOCKS, f"too many blocks: at most {MAX_BLOCKS}")
-        for between in range(number + 1, wanted):
+        for gap_number in range(number + 1, target_number):
             time += BLOCK_TIME_S
-            answer.append(AskedBlock(between, time, {}, {}, ()))
-        moment = time + BLOCK_TIME_S if block.timestamp < 0 else block.timestamp
-        if moment <= time:
-            message = f"block timestamps must be in order: {moment} <= {time}"
-            raise RpcError(BLOCK_TIMESTAMP, message)
-        if moment > MAX_UINT64:
-            raise RpcError(BLOCK_TIMESTAMP, f"block timestamp {moment} is out of range")
-        number, time = wanted, moment
+            answer.append(RequestedBlock(gap_number, time, {}, {}, ()))
+        timestamp = time + BLOCK_TIME_S if block.timestamp < 0 else block.timestamp
+        if timestamp <= time:
+            message = f"block timestamps must be in order: {timestamp} <= {time}"
+            raise RpcError(INVALID_BLOCK_TIMESTAMP, message)
+        if timestamp > MAX_UINT64:
+            raise RpcError(
+                INVALID_BLOCK_TIMESTAMP, f"block timestamp {timestamp} is out of range"
+            )
+        number, time = target_number, timestamp
         answer.append(replace(block, number=number, timestamp=time))
     return tuple(answer)
 
@@ -201,24 +209,24 @@ def _in_order(blocks: list[AskedBlock], base: Header) -> tuple[AskedBlock, ...]:
 NONCE_TOO_LOW = -38010
 NONCE_TOO_HIGH = -38011
 FEE_TOO_LOW = -38012
-INTRINSIC_GAS = -38013
+INTRINSIC_GAS_TOO_LOW = -38013
 INSUFFICIENT_FUNDS = -38014
-BLOCK_GAS = -38015
+BLOCK_GAS_EXCEEDED = -38015
 INITCODE_TOO_LARGE = -38025
 EXECUTION_FAILED = -32015
 
-REFUSALS = (
+ERROR_CODES_BY_MESSAGE = (
     ("max fee per gas less than block base fee", FEE_TOO_LOW),
-    ("intrinsic gas too low", INTRINSIC_GAS),
+    ("intrinsic gas too low", INTRINSIC_GAS_TOO_LOW),
     ("insufficient funds for gas * price + value", INSUFFICIENT_FUNDS),
     ("max initcode size exceeded", INITCODE_TOO_LARGE),
 )
 
 
-def prepare(
+def prepare_simulated_call(
     request: Mapping[str, Any],
     env: BlockEnv,
-    state: Scratch,
+    state: ScratchState,
     chain_id: int,
     gas: int,
     used: int,
@@ -228,7 +236,7 @@ def prepare(
     transaction. `gas` is the most gas that the call may use. `used` is the gas that the
     block's earlier calls have used. Raises RpcError.
     """
-    check_chain(chain_id, request)
+    check_chain_id(chain_id, request)
     if not has_blobs:
         refuse_blobs(request)
     call = parse_call(request, gas)
@@ -236,15 +244,19 @@ def prepare(
         call = with_blobs(call, request)
     left = env.gas_limit - used
     if request.get("gas") is not None:
-        wanted = parse_quantity(request["gas"], "gas", MAX_UINT64)
-        if wanted > left:
-            message = f"block gas limit reached: remaining: {left}, required: {wanted}"
-            raise RpcError(BLOCK_GAS, message)
+        requested_gas = parse_quantity(request["gas"], "gas", MAX_UINT64)
+        if requested_gas > left:
+            message = (
+                f"block gas limit reached: remaining: {left}, required: {requested_gas}"
+            )
+            raise RpcError(BLOCK_GAS_EXCEEDED, message)
     nonce = state.nonce(call.sender)
     if request.get("nonce") is not None:
         nonce = parse_quantity(request["nonce"], "nonce", MAX_UINT64)
     tip, max_fee = _fees(request, call)
-    tx = unsigned(call, type_of(request, call), chain_id, nonce, (tip, max_fee))
+    tx = unsigned_transaction(
+        call, transaction_type(request, call), chain_id, nonce, (tip, max_fee)
+    )
     return replace(call, gas_price=tx.effective_gas_price(env.base_fee_per_gas)), tx
 
 
@@ -252,9 +264,9 @@ def _fees(request: Mapping[str, Any], call: Call) -> tuple[int, int]:
     """Return the priority fee and the maximum fee. Omitted fees default to 0."""
     if request.get("gasPrice") is not None:
         return call.gas_price, call.gas_price
-    given = request.get("maxPriorityFeePerGas")
+    tip_field = request.get("maxPriorityFeePerGas")
     name = "maxPriorityFeePerGas"
-    tip = 0 if given is None else parse_quantity(given, name, MAX_FEE_WEI)
+    tip = 0 if tip_field is None else parse_quantity(tip_field, name, MAX_FEE_WEI)
     if tip > call.gas_price and request.get("maxFeePerGas") is not None:
         raise server_error(
             f"maxFeePerGas ({call.gas_price}) < maxPriorityFeePerGas ({tip})"
@@ -262,8 +274,8 @@ def _fees(request: Mapping[str, Any], call: Call) -> tuple[int, int]:
     return tip, max(call.gas_price, tip)
 
 
-def check(
-    state: Scratch, env: BlockEnv, call: Call, tx: Transaction, validation: bool
+def check_transaction(
+    state: ScratchState, env: BlockEnv, call: Call, tx: Transaction, validation: bool
 ) -> None:
     """Check a simulated transaction's nonce, fee and balance before it runs, in the
     same order as geth. Raises RpcError.
@@ -276,68 +288,72 @@ def check(
 
 
 def _sender_problem(
-    state: Scratch, call: Call, tx: Transaction
+    state: ScratchState, call: Call, tx: Transaction
 ) -> tuple[int, str] | None:
-    named = to_checksum_address(call.sender)
+    sender_text = to_checksum_address(call.sender)
     nonce = state.nonce(call.sender)
     if tx.nonce != nonce:
         is_low = tx.nonce < nonce
         code = NONCE_TOO_LOW if is_low else NONCE_TOO_HIGH
-        what = "low" if is_low else "high"
+        direction = "low" if is_low else "high"
         return code, (
-            f"nonce too {what}: address {named}, tx: {tx.nonce} state: {nonce}"
+            f"nonce too {direction}: address {sender_text}, tx: {tx.nonce} state: "
+            f"{nonce}"
         )
     if nonce == MAX_UINT64:
-        return INTERNAL_ERROR, f"nonce has max value: address {named}, nonce: {nonce}"
+        return (
+            INTERNAL_ERROR,
+            f"nonce has max value: address {sender_text}, nonce: {nonce}",
+        )
     return None
 
 
 def _fee_problem(
-    state: Scratch, env: BlockEnv, call: Call, tx: Transaction, validation: bool
+    state: ScratchState, env: BlockEnv, call: Call, tx: Transaction, validation: bool
 ) -> tuple[int, str] | None:
     """Check the transaction's maximum fee and the sender's balance. Return (error code,
     message) if either is too low, and None otherwise.
 
     A maximum fee of zero is accepted unless the request sets `validation`.
     """
-    named = to_checksum_address(call.sender)
+    sender_text = to_checksum_address(call.sender)
     base_fee = env.base_fee_per_gas
     if (validation or tx.max_fee) and tx.max_fee < base_fee:
         return FEE_TOO_LOW, (
-            f"max fee per gas less than block base fee: address {named}, "
+            f"max fee per gas less than block base fee: address {sender_text}, "
             f"maxFeePerGas: {tx.max_fee}, baseFee: {base_fee}"
         )
     balance, cost = state.balance(call.sender), call.value + call.gas * tx.max_fee
     if balance < cost:
         return INSUFFICIENT_FUNDS, (
-            f"insufficient funds for gas * price + value: address {named} have "
+            f"insufficient funds for gas * price + value: address {sender_text} have "
             f"{balance} want {cost}"
         )
     return None
 
 
-def refuse(result: CallResult, call: Call) -> None:
+def raise_if_invalid(result: CallResult, call: Call) -> None:
     """Raise RpcError if the result shows that the call was an invalid transaction or
     timed out. These failures abort the whole simulation.
     """
-    for words, code in REFUSALS:
-        if result.error.startswith(words):
+    for fragment, code in ERROR_CODES_BY_MESSAGE:
+        if result.error.startswith(fragment):
             message = f"err: {result.error} (supplied gas {call.gas})"
             raise RpcError(code, message)
     if result.error.startswith("execution timeout"):
         raise server_error(result.error)
 
 
-def failure_of(result: CallResult) -> dict[str, Any]:
+def call_error_json(result: CallResult) -> dict[str, Any]:
     """Return the `error` member for a call that ran and failed."""
     if result.error != "revert":
         return {"code": EXECUTION_FAILED, "message": result.error}
-    return reverted(result).to_json()
+    return revert_error(result).to_json()
 
 
 ETHER_TOKEN = Address(b"\xee" * 20)
-TRANSFER = keccak256(b"Transfer(address,address,uint256)")
-KEEPS_VALUE = ("DELEGATECALL", "CALLCODE", "STATICCALL")
+TRANSFER_TOPIC = keccak256(b"Transfer(address,address,uint256)")
+NON_TRANSFER_CALL_TYPES = ("DELEGATECALL", "CALLCODE", "STATICCALL")
 
 
 def logs_with_transfers(root: Mapping[str, Any]) -> tuple[Log, ...]:
@@ -348,30 +364,30 @@ def logs_with_transfers(root: Mapping[str, Any]) -> tuple[Log, ...]:
     Transfer event from the address 0xeeee...ee. Failed calls are skipped. Source:
     go-ethereum internal/ethapi/logtracer.go.
     """
-    return tuple(_walk(root))
+    return tuple(_walk_call_tree(root))
 
 
-def _walk(node: Mapping[str, Any]) -> Iterator[Log]:
+def _walk_call_tree(node: Mapping[str, Any]) -> Iterator[Log]:
     if node.get("error"):
         return
     value = int(node.get("value") or "0x0", 16)
-    if value and node["type"] not in KEEPS_VALUE:
-        yield _transfer(node["from"], node["to"], value)
+    if value and node["type"] not in NON_TRANSFER_CALL_TYPES:
+        yield _transfer_log(node["from"], node["to"], value)
     calls = node.get("calls", ())
     logs = list(node.get("logs", ()))
-    for at, call in enumerate(calls):
-        while logs and int(logs[0]["position"], 16) <= at:
-            yield _log(logs.pop(0))
-        yield from _walk(call)
-    yield from map(_log, logs)
+    for index, call in enumerate(calls):
+        while logs and int(logs[0]["position"], 16) <= index:
+            yield _parse_log(logs.pop(0))
+        yield from _walk_call_tree(call)
+    yield from map(_parse_log, logs)
 
 
-def _transfer(sender: str, to: str, value: int) -> Log:
+def _transfer_log(sender: str, to: str, value: int) -> Log:
     parties = (Hash32(bytes(12) + bytes.fromhex(at[2:])) for at in (sender, to))
-    return Log(ETHER_TOKEN, (TRANSFER, *parties), value.to_bytes(32, "big"))
+    return Log(ETHER_TOKEN, (TRANSFER_TOPIC, *parties), value.to_bytes(32, "big"))
 
 
-def _log(entry: Mapping[str, Any]) -> Log:
+def _parse_log(entry: Mapping[str, Any]) -> Log:
     return Log(
         Address(bytes.fromhex(entry["address"][2:])),
         tuple(Hash32(bytes.fromhex(topic[2:])) for topic in entry["topics"]),
@@ -380,11 +396,11 @@ def _log(entry: Mapping[str, Any]) -> Log:
 
 
 MAX_TIME_S = 10.0
-CALL_TREE = TracerConfig("callTracer", {"withLog": True})
+CALL_TRACER_CONFIG = TracerConfig("callTracer", {"withLog": True})
 
 
 @dataclass(slots=True)
-class _Done:
+class _SimulatedCall:
     """A simulated call and its result. `logs` includes ether transfers if the request
     set `traceTransfers`.
     """
@@ -399,7 +415,7 @@ class _Done:
 class Simulation:
     """The execution of one eth_simulateV1 request. `run` is a blocking call."""
 
-    asked: SimulationRequest
+    request: SimulationRequest
     base: Header
     rules: HeaderRules
     chain_id: int
@@ -408,44 +424,44 @@ class Simulation:
     view: StateView
     time_s: float = MAX_TIME_S
     has_blobs: bool = False
-    until: float = field(init=False)
+    deadline_s: float = field(init=False)
 
     def __post_init__(self) -> None:
-        self.until = time.monotonic() + self.time_s
+        self.deadline_s = time.monotonic() + self.time_s
 
     def run(self) -> list[dict[str, Any]]:
         """Simulate the blocks and return one result per block. Raises RpcError."""
         parent, answers = self.base, []
-        scratch = self.view.scratch(BlockEnv.of(parent))
-        for block in self.asked.blocks:
-            parent, answer = self._block(scratch, block, parent)
+        scratch = self.view.scratch(BlockEnv.from_header(parent))
+        for block in self.request.blocks:
+            parent, answer = self._simulate_block(scratch, block, parent)
             answers.append(answer)
         return answers
 
-    def _block(
-        self, scratch: Scratch, block: AskedBlock, parent: Header
+    def _simulate_block(
+        self, scratch: ScratchState, block: RequestedBlock, parent: Header
     ) -> tuple[Header, dict[str, Any]]:
         self._check_time()
         scratch.edit(block.accounts)
-        env = self._env(block, parent)
+        env = self._block_env(block, parent)
         scratch.begin_block(env, parent.digest, block.beacon_root)
-        done: list[_Done] = []
+        done: list[_SimulatedCall] = []
         used = 0
         for request in block.calls:
-            done.append(self._call(scratch, request, env, used))
+            done.append(self._simulate_call(scratch, request, env, used))
             used += done[-1].result.gas_used
         scratch.end_block()
         roots = scratch.root(), block.beacon_root
-        return _sealed(parent, env, done, roots, self.asked.full_transactions)
+        return _seal_block(parent, env, done, roots, self.request.full_transactions)
 
     def _check_time(self) -> None:
-        if time.monotonic() > self.until:
+        if time.monotonic() > self.deadline_s:
             raise server_error(
                 f"execution timeout: the simulation ran longer than {self.time_s:g} s"
             )
 
-    def _env(self, block: AskedBlock, parent: Header) -> BlockEnv:
-        fee = self.rules.base_fee_after(parent) if self.asked.validation else 0
+    def _block_env(self, block: RequestedBlock, parent: Header) -> BlockEnv:
+        fee = self.rules.base_fee_after(parent) if self.request.validation else 0
         env = BlockEnv(
             number=block.number,
             timestamp=block.timestamp,
@@ -457,32 +473,36 @@ class Simulation:
         )
         return override_env(env, block.env)
 
-    def _call(
-        self, scratch: Scratch, request: Mapping[str, Any], env: BlockEnv, used: int
-    ) -> _Done:
+    def _simulate_call(
+        self,
+        scratch: ScratchState,
+        request: Mapping[str, Any],
+        env: BlockEnv,
+        used: int,
+    ) -> _SimulatedCall:
         self._check_time()
         gas = min(env.gas_limit - used, self.gas_left)
-        call, tx = prepare(
+        call, tx = prepare_simulated_call(
             request, env, scratch, self.chain_id, gas, used, self.has_blobs
         )
-        check(scratch, env, call, tx, self.asked.validation)
-        tracer = CALL_TREE if self.asked.trace_transfers else None
+        check_transaction(scratch, env, call, tx, self.request.validation)
+        tracer = CALL_TRACER_CONFIG if self.request.trace_transfers else None
         try:
             result = scratch.run(call, tracer)
         except TraceError as error:
             raise server_error(str(error)) from None
-        refuse(result, call)
+        raise_if_invalid(result, call)
         logs = tuple(Log(*entry) for entry in result.logs)
         if tracer is not None:
             logs = logs_with_transfers(result.trace)
         self.gas_left -= result.gas_used
-        return _Done(tx, call, result, logs)
+        return _SimulatedCall(tx, call, result, logs)
 
 
-def _sealed(
+def _seal_block(
     parent: Header,
     env: BlockEnv,
-    done: list[_Done],
+    done: list[_SimulatedCall],
     roots: tuple[Hash32, Hash32],
     full: bool,
 ) -> tuple[Header, dict[str, Any]]:
@@ -490,25 +510,25 @@ def _sealed(
     and the parent beacon block root.
     """
     receipts, used, bloom = [], 0, 0
-    for each in done:
-        used += each.result.gas_used
-        logs = tuple(Log(*entry) for entry in each.result.logs)
+    for executed in done:
+        used += executed.result.gas_used
+        logs = tuple(Log(*entry) for entry in executed.result.logs)
         bits = bloom_bits(logs)
         bloom |= bits
         receipt = Receipt(
-            each.transaction.type,
-            not each.result.error,
+            executed.transaction.type,
+            not executed.result.error,
             used,
             bits.to_bytes(BLOOM_BYTES, "big"),
             logs,
         )
         receipts.append(encode_receipt(receipt))
-    raws = tuple(encode_signed(each.transaction, 0, 0, 0) for each in done)
+    raw_txs = tuple(encode_signed(each.transaction, 0, 0, 0) for each in done)
     header = Header(
         parent_hash=parent.digest,
         coinbase=env.coinbase,
         state_root=roots[0],
-        transactions_root=list_root(raws),
+        transactions_root=list_root(raw_txs),
         receipts_root=list_root(receipts),
         logs_bloom=bloom.to_bytes(BLOOM_BYTES, "big"),
         number=env.number,
@@ -522,45 +542,52 @@ def _sealed(
         excess_blob_gas=env.excess_blob_gas,
         parent_beacon_block_root=roots[1],
     )
-    answer = block_json(Block(header, raws), None)
-    answer["calls"] = _calls_json(header, raws, done)
+    answer = block_json(Block(header, raw_txs), None)
+    answer["calls"] = _calls_json(header, raw_txs, done)
     if full:
         answer["transactions"] = [
             transaction_json(
                 replace(each.transaction, hash=keccak256(raw)),
                 each.call.sender,
-                _place(header, position),
+                _position_in_block(header, position),
                 header,
             )
-            for position, (each, raw) in enumerate(zip(done, raws, strict=True))
+            for position, (each, raw) in enumerate(zip(done, raw_txs, strict=True))
         ]
     return header, answer
 
 
 def _calls_json(
-    header: Header, raws: tuple[bytes, ...], done: list[_Done]
+    header: Header, raw_txs: tuple[bytes, ...], done: list[_SimulatedCall]
 ) -> list[dict[str, Any]]:
     answers, index = [], 0
-    for position, (raw, each) in enumerate(zip(raws, done, strict=True)):
+    for position, (raw, executed) in enumerate(zip(raw_txs, done, strict=True)):
         answer: dict[str, Any] = {
             # Revert data goes into `error`, as in the execution-apis examples.
-            "returnData": "0x" if each.result.error else hex_data(each.result.output),
+            "returnData": "0x"
+            if executed.result.error
+            else hex_data(executed.result.output),
             "logs": [
-                log_json(log, keccak256(raw), _place(header, position), index + at)
-                for at, log in enumerate(each.logs)
+                log_json(
+                    log,
+                    keccak256(raw),
+                    _position_in_block(header, position),
+                    index + at,
+                )
+                for at, log in enumerate(executed.logs)
             ],
-            "gasUsed": hex(each.result.gas_used),
-            "maxUsedGas": hex(max(each.result.gas_spent, each.result.gas_used)),
-            "status": hex(not each.result.error),
+            "gasUsed": hex(executed.result.gas_used),
+            "maxUsedGas": hex(max(executed.result.gas_spent, executed.result.gas_used)),
+            "status": hex(not executed.result.error),
         }
-        index += len(each.logs)
-        if each.result.error:
-            answer["error"] = failure_of(each.result)
+        index += len(executed.logs)
+        if executed.result.error:
+            answer["error"] = call_error_json(executed.result)
         answers.append(answer)
     return answers
 
 
-def _place(header: Header, position: int) -> PositionInBlock:
+def _position_in_block(header: Header, position: int) -> PositionInBlock:
     return PositionInBlock(header.digest, header.number, position, header.timestamp)
 
 
@@ -575,9 +602,9 @@ class SimulationMethods:
         """
         self._chain = chain
         self._gas_cap = gas_cap
-        self._time_s = 2 * timeout_ms / 1_000
+        self._time_limit_s = 2 * timeout_ms / 1_000
 
-    def table(self) -> Methods:
+    def method_table(self) -> Methods:
         """Return the handlers by method name."""
         return {"eth_simulateV1": self.simulate}
 
@@ -590,13 +617,15 @@ class SimulationMethods:
         header, view = await self._chain.state_at(params.block(1))
         options = params.object(0)
         simulation = Simulation(
-            asked=await self._chain.blocking(lambda: parse_simulation(options, header)),
+            request=await self._chain.run_blocking(
+                lambda: parse_simulation(options, header)
+            ),
             base=header,
             rules=self._chain.rules,
             chain_id=self._chain.chain_id,
             gas_left=self._gas_cap,
             view=view,
-            time_s=self._time_s,
+            time_s=self._time_limit_s,
             has_blobs=self._chain.has_blobs,
         )
-        return await self._chain.blocking(simulation.run)
+        return await self._chain.run_blocking(simulation.run)

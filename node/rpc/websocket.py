@@ -14,17 +14,17 @@ from typing import Any, Literal, TypeAlias
 import orjson
 from aiohttp import WSMsgType, web
 
-from chandlery.common.connections import drop_frames
+from chandlery.common.connections import clear_tracebacks
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.rpc.chain import Chain
-from chandlery.node.rpc.criteria import Watched, parse_watched
+from chandlery.node.rpc.criteria import LogFilter, parse_log_filter
 from chandlery.node.rpc.dispatch import Methods
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED, METHOD_NOT_FOUND, RpcError
-from chandlery.node.rpc.formats import admitted_json, header_json, hex_data
-from chandlery.node.rpc.gate import RequestGate, UnreadResponses
+from chandlery.node.rpc.formats import header_json, hex_data, pending_notification_json
+from chandlery.node.rpc.gate import RequestGate, ResponseMemoryBudget
 from chandlery.node.rpc.methods.receipts import matching_receipts, parse_receipt_filter
-from chandlery.node.rpc.params import Params, shown
+from chandlery.node.rpc.params import Params, truncate_for_error
 
 Socket: TypeAlias = "web.WebSocketResponse[Literal[False]]"
 
@@ -60,9 +60,9 @@ def new_socket(request: web.BaseRequest, max_bytes: int) -> "Socket | None":
         return None
 
 
-MAX_WAITING_MESSAGES = 20_000
-MAX_WAITING_BYTES = 16_000_000
-ROOM_BYTES = 4_000_000
+MAX_QUEUED_MESSAGES = 20_000
+MAX_QUEUED_BYTES = 16_000_000
+BACKPRESSURE_BYTES = 4_000_000
 """The server pauses a client's requests when this many bytes are waiting to be sent to
 that client. It resumes once the backlog is below this size.
 """
@@ -71,32 +71,32 @@ that client. It resumes once the backlog is below this size.
 class SendQueue:
     """The send queue of one WebSocket client, limited in messages and bytes.
 
-    Responses are never dropped. Instead, the caller awaits `has_room` before it
-    computes the next response. Subscription notifications are added with `offer`, which
-    fails if the queue is full. The caller then disconnects the client.
+    Responses are never dropped. Instead, the caller awaits `wait_for_space` before it
+    computes the next response. Subscription notifications are added with `try_put`,
+    which fails if the queue is full. The caller then disconnects the client.
     """
 
-    def __init__(self, answers: UnreadResponses | None = None) -> None:
-        self._answers = answers or UnreadResponses()
+    def __init__(self, answers: ResponseMemoryBudget | None = None) -> None:
+        self._response_budget = answers or ResponseMemoryBudget()
         self._messages: deque[bytes] = deque()
         self._changed = asyncio.Event()
-        self._room = asyncio.Event()
-        self._room.set()
-        self.waiting_bytes = 0
+        self._has_space = asyncio.Event()
+        self._has_space.set()
+        self.queued_bytes = 0
 
     def put(self, message: bytes) -> None:
         """Queue a response, even if the queue is over its limits."""
         self._messages.append(message)
-        self._count(len(message))
+        self._count_bytes(len(message))
         self._changed.set()
-        if self.waiting_bytes >= ROOM_BYTES:
-            self._room.clear()
+        if self.queued_bytes >= BACKPRESSURE_BYTES:
+            self._has_space.clear()
 
-    def offer(self, message: bytes) -> bool:
+    def try_put(self, message: bytes) -> bool:
         """Queue a notification, or return False if it does not fit."""
         if (
-            len(self._messages) >= MAX_WAITING_MESSAGES
-            or self.waiting_bytes + len(message) > MAX_WAITING_BYTES
+            len(self._messages) >= MAX_QUEUED_MESSAGES
+            or self.queued_bytes + len(message) > MAX_QUEUED_BYTES
         ):
             return False
         self.put(message)
@@ -107,35 +107,35 @@ class SendQueue:
         """Whether so many bytes are queued that new responses must wait for the client
         to read.
         """
-        return not self._room.is_set()
+        return not self._has_space.is_set()
 
-    async def has_room(self) -> None:
+    async def wait_for_space(self) -> None:
         """Wait until the send queue has drained enough to take another response."""
-        await self._room.wait()
+        await self._has_space.wait()
 
-    async def oldest(self) -> bytes:
+    async def next_message(self) -> bytes:
         """Wait for the next message to send and return it. It stays queued until the
-        caller calls `sent`.
+        caller calls `mark_sent`.
         """
         while not self._messages:
             self._changed.clear()
             await self._changed.wait()
         return self._messages[0]
 
-    def sent(self) -> None:
+    def mark_sent(self) -> None:
         """Remove the message that was sent."""
-        self._count(-len(self._messages.popleft()))
-        if self.waiting_bytes < ROOM_BYTES:
-            self._room.set()
+        self._count_bytes(-len(self._messages.popleft()))
+        if self.queued_bytes < BACKPRESSURE_BYTES:
+            self._has_space.set()
 
     def close(self) -> None:
         """Drop all queued messages."""
-        self._count(-self.waiting_bytes)
+        self._count_bytes(-self.queued_bytes)
         self._messages.clear()
 
-    def _count(self, more: int) -> None:
-        self.waiting_bytes += more
-        self._answers.held_bytes += more
+    def _count_bytes(self, extra_bytes: int) -> None:
+        self.queued_bytes += extra_bytes
+        self._response_budget.held_bytes += extra_bytes
 
 
 Send = Callable[[bytes], None]
@@ -159,9 +159,9 @@ class Subscriptions:
     def __init__(self, chain: Chain, send: Send, most: int) -> None:
         self._chain = chain
         self._send = send
-        self._most = most
+        self._max_subscriptions = most
         self._heads: dict[str, None] = {}
-        self._logs: dict[str, Watched] = {}
+        self._logs: dict[str, LogFilter] = {}
         self._pending: dict[str, bool] = {}
         """For each `newPendingTransactions` subscription id, whether the client wants
         full transactions instead of hashes.
@@ -171,7 +171,7 @@ class Subscriptions:
         """The sync state that was last reported to each subscription."""
         self._held: dict[str, list[bytes]] = {}
         self._held_bytes = 0
-        self._stops = [
+        self._unsubscribers = [
             chain.heads.subscribe(self._on_head),
             chain.removed.subscribe(self._on_removed),
             chain.admitted.subscribe(self._on_pending),
@@ -179,10 +179,10 @@ class Subscriptions:
 
     def close(self) -> None:
         """Stop all notifications."""
-        while self._stops:
-            self._stops.pop()()
+        while self._unsubscribers:
+            self._unsubscribers.pop()()
 
-    def table(self) -> Methods:
+    def method_table(self) -> Methods:
         """Return the handlers by method name."""
         return {"eth_subscribe": self.subscribe, "eth_unsubscribe": self.unsubscribe}
 
@@ -193,17 +193,18 @@ class Subscriptions:
         """
         params = Params(raw, 2)
         kind = params.required(0)
-        if sum(map(len, self._all())) >= self._most:
+        if sum(map(len, self._subscription_tables())) >= self._max_subscriptions:
             raise RpcError(
-                LIMIT_EXCEEDED, f"at most {self._most} subscriptions per connection"
+                LIMIT_EXCEEDED,
+                f"at most {self._max_subscriptions} subscriptions per connection",
             )
         name = "0x" + secrets.token_hex(16)
         if kind == "newHeads":
             self._heads[name] = None
         elif kind == "logs":
             head = self._chain.head.number
-            watched = parse_watched(params.object(1, optional=True), head)
-            self._logs[name] = self._room_for(watched)
+            watched = parse_log_filter(params.object(1, optional=True), head)
+            self._logs[name] = self._check_criteria_limit(watched)
         elif kind == "newPendingTransactions":
             self._pending[name] = params.flag(1)
         elif kind == "transactionReceipts":
@@ -211,17 +212,21 @@ class Subscriptions:
         elif kind == "syncing":
             self._syncing[name] = self._sync_state()
         else:
-            words = f'no "{shown(str(kind))}" subscription in eth namespace'
-            raise RpcError(METHOD_NOT_FOUND, words)
+            message = (
+                f'no "{truncate_for_error(str(kind))}" subscription in eth namespace'
+            )
+            raise RpcError(METHOD_NOT_FOUND, message)
         return name
 
-    def _room_for(self, watched: Watched) -> Watched:
+    def _check_criteria_limit(self, watched: LogFilter) -> LogFilter:
         if sum(map(len, (*self._logs.values(), watched))) > MAX_CRITERIA:
-            most = f"at most {MAX_CRITERIA} addresses and topics per connection"
-            raise RpcError(LIMIT_EXCEEDED, most)
+            limit_message = (
+                f"at most {MAX_CRITERIA} addresses and topics per connection"
+            )
+            raise RpcError(LIMIT_EXCEEDED, limit_message)
         return watched
 
-    def _all(self) -> tuple[dict[str, Any], ...]:
+    def _subscription_tables(self) -> tuple[dict[str, Any], ...]:
         return self._heads, self._logs, self._pending, self._receipts, self._syncing
 
     async def unsubscribe(self, raw: Any) -> bool:
@@ -231,9 +236,9 @@ class Subscriptions:
         name = Params(raw, 1).required(0)
         if not isinstance(name, str):
             return False
-        for known in self._all():
-            if name in known:
-                del known[name]
+        for subscriptions in self._subscription_tables():
+            if name in subscriptions:
+                del subscriptions[name]
                 self._held_bytes -= sum(map(len, self._held.pop(name, ())))
                 return True
         return False
@@ -244,25 +249,25 @@ class Subscriptions:
             for name in self._heads:
                 self._notify(name, result)
         self._notify_logs(head, are_removed=False)
-        for name, wanted in self._receipts.items():
+        for name, tx_hashes in self._receipts.items():
             # Stop if the send queue overflowed, which closes all subscriptions.
-            if not self._stops:
+            if not self._unsubscribers:
                 return
-            if receipts := matching_receipts(self._chain, head, wanted):
+            if receipts := matching_receipts(self._chain, head, tx_hashes):
                 self._notify(name, receipts)
         if self._syncing:
             self._notify_sync_state()
 
-    def _on_removed(self, gone: Sequence[BlockAndReceipts]) -> None:
-        for head in gone:
+    def _on_removed(self, removed_blocks: Sequence[BlockAndReceipts]) -> None:
+        for head in removed_blocks:
             self._notify_logs(head, are_removed=True)
 
     def _notify_logs(self, head: BlockAndReceipts, are_removed: bool) -> None:
         for name, watched in self._logs.items():
             # Stop if the send queue overflowed, which closes all subscriptions.
-            if not self._stops:
+            if not self._unsubscribers:
                 return
-            for log in watched.logs_of(head.block, head.receipts, are_removed):
+            for log in watched.matching_logs(head.block, head.receipts, are_removed):
                 self._notify(name, log)
 
     def _sync_state(self) -> Any:
@@ -272,22 +277,22 @@ class Subscriptions:
 
     def _notify_sync_state(self) -> None:
         state = self._sync_state()
-        for name, told in self._syncing.items():
-            if bool(told) != bool(state):
+        for name, last_reported in self._syncing.items():
+            if bool(last_reported) != bool(state):
                 self._syncing[name] = state
                 self._notify(name, state)
 
     def _on_pending(self, hashes: tuple[Hash32, ...]) -> None:
         if not self._pending:
             return
-        whole: list[Any] = []
+        full_txs: list[Any] = []
         if any(self._pending.values()):
-            whole = [admitted_json(self._chain, at) for at in hashes]
-        for name, is_whole in self._pending.items():
+            full_txs = [pending_notification_json(self._chain, at) for at in hashes]
+        for name, wants_full_txs in self._pending.items():
             # Stop if the send queue overflowed, which closes all subscriptions.
-            if not self._stops:
+            if not self._unsubscribers:
                 return
-            for item in whole if is_whole else map(hex_data, hashes):
+            for item in full_txs if wants_full_txs else map(hex_data, hashes):
                 if item is not None:
                     self._notify(name, item)
 
@@ -326,9 +331,9 @@ class PendingSubscriptions:
         self._subscriptions = subscriptions
         self._names: list[str] = []
 
-    def table(self) -> Methods:
+    def method_table(self) -> Methods:
         """Return the handlers by method name."""
-        return {**self._subscriptions.table(), "eth_subscribe": self._subscribe}
+        return {**self._subscriptions.method_table(), "eth_subscribe": self._subscribe}
 
     async def _subscribe(self, raw: Any) -> str:
         name = await self._subscriptions.subscribe(raw)
@@ -336,7 +341,7 @@ class PendingSubscriptions:
         self._names.append(name)
         return name
 
-    def answered(self) -> None:
+    def release_notifications(self) -> None:
         """Send the held-back notifications of the new subscriptions. Call this after
         the response with their ids has been queued.
         """
@@ -372,7 +377,7 @@ class SocketClient:
         self._outbox = SendQueue(gate.responses)
         self._in_flight = asyncio.Semaphore(MAX_REQUESTS_IN_FLIGHT)
         self._tasks: set[asyncio.Task[None]] = set()
-        self._one_at_a_time = asyncio.Lock()
+        self._request_lock = asyncio.Lock()
         self._is_too_slow = False
 
     async def run(self, chain: Chain, max_subscriptions: int) -> None:
@@ -392,23 +397,23 @@ class SocketClient:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             self._outbox.close()
-            drop_frames(self._socket.exception())
+            clear_tracebacks(self._socket.exception())
 
     async def _read(self, subscriptions: Subscriptions) -> None:
         for number in count(1):
             message = await self._socket.receive()
             if message.type in (WSMsgType.TEXT, WSMsgType.BINARY):
-                await self._begin(message.data, subscriptions)
+                await self._start_request(message.data, subscriptions)
             elif message.type is WSMsgType.PING:
                 await self._socket.pong(message.data)
             elif message.type is not WSMsgType.PONG:
                 if isinstance(message.data, BaseException):
-                    drop_frames(message.data)
+                    clear_tracebacks(message.data)
                 return
             if number % FRAMES_PER_ITERATION == 0:
                 await asyncio.sleep(0)
 
-    async def _begin(self, body: bytes, subscriptions: Subscriptions) -> None:
+    async def _start_request(self, body: bytes, subscriptions: Subscriptions) -> None:
         requests, size = self._gate.requests, len(body)
         await self._in_flight.acquire()
 
@@ -421,8 +426,8 @@ class SocketClient:
             task.add_done_callback(release)
         else:
             self._in_flight.release()
-            await self._outbox.has_room()
-            self._put((await self._gate.refuse_for_memory(body)).body)
+            await self._outbox.wait_for_space()
+            self._queue_response((await self._gate.refuse_for_memory(body)).body)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         task = asyncio.create_task(work)
@@ -435,31 +440,31 @@ class SocketClient:
         queue is full, wait for it to drain first.
         """
         async with contextlib.AsyncExitStack() as stack:
-            stack.callback(pending.answered)
+            stack.callback(pending.release_notifications)
             if self._outbox.is_full:
-                await stack.enter_async_context(self._one_at_a_time)
-                await self._outbox.has_room()
-            reply = await self._gate.answer(body, self._address, pending.table())
-            self._put(reply.body)
+                await stack.enter_async_context(self._request_lock)
+                await self._outbox.wait_for_space()
+            reply = await self._gate.handle(body, self._address, pending.method_table())
+            self._queue_response(reply.body)
 
-    def _put(self, answer: bytes | None) -> None:
+    def _queue_response(self, answer: bytes | None) -> None:
         if answer is not None:
             self._outbox.put(answer)
 
     def _notify(self, message: bytes) -> None:
-        if not self._is_too_slow and not self._outbox.offer(message):
+        if not self._is_too_slow and not self._outbox.try_put(message):
             self._is_too_slow = True
             self._stop_notifying()
             self._spawn(self._disconnect())
 
     async def _write(self) -> None:
         for number in count(1):
-            message = await self._outbox.oldest()
+            message = await self._outbox.next_message()
             # Ignore a disconnect, and keep emptying the send queue. The `_read` method
             # may be waiting for space in the queue, and would otherwise never return.
             with contextlib.suppress(ConnectionError):
                 await self._socket.send_frame(message, WSMsgType.TEXT)
-            self._outbox.sent()
+            self._outbox.mark_sent()
             if number % FRAMES_PER_ITERATION == 0:
                 await asyncio.sleep(0)
 

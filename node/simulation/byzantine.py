@@ -40,15 +40,15 @@ from chandlery.node.gossip.messages import (
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32, Signature
-from chandlery.node.simulation.history import CONSENSUS
+from chandlery.node.simulation.history import CONSENSUS_TYPES
 from chandlery.node.simulation.machine.keys import SimulatedSigner
 from chandlery.node.simulation.machine.ledger import Ledger
-from chandlery.node.simulation.plan import Lie, quorum_of
+from chandlery.node.simulation.plan import Lie, quorum_size
 
-FAR = 1 << 40
+FAR_AHEAD = 1 << 40
 NON_VALIDATORS = "PQRSTUV"
 """Names of simulated signers that are never validators, used for invalid signatures."""
-REMEMBERED = 64
+MAX_REMEMBERED_MESSAGES = 64
 
 
 @dataclass(slots=True)
@@ -66,7 +66,9 @@ class ByzantineNode:
     rules: HeaderRules
     driver: Driver
     ledger: Ledger
-    _seen: deque[Message] = field(default_factory=lambda: deque(maxlen=REMEMBERED))
+    _seen: deque[Message] = field(
+        default_factory=lambda: deque(maxlen=MAX_REMEMBERED_MESSAGES)
+    )
     _blocks: dict[tuple[int, Hash32], BlockReference] = field(default_factory=dict)
     _fork: dict[tuple[int, int], Message] = field(default_factory=dict)
 
@@ -77,17 +79,20 @@ class ByzantineNode:
 
     def incoming(self, _: Address, message: WireMessage) -> None:
         """Remember received consensus messages, for later replay or misuse."""
-        if isinstance(message, CONSENSUS):
+        if isinstance(message, CONSENSUS_TYPES):
             self._seen.append(message)
-            self._note_block(message)
+            self._record_block(message)
 
     def outgoing(self, peer: Address, message: WireMessage) -> list[WireMessage]:
         """Return the messages to send to `peer` in place of `message`."""
         if Lie.SILENT in self.lies and self.random.random() < 0.9:
             return []
-        if isinstance(message, CONSENSUS):
-            self._note_block(message)
-            return [*self._consensus(peer, message), *self._extras(message)]
+        if isinstance(message, CONSENSUS_TYPES):
+            self._record_block(message)
+            return [
+                *self._tamper_with_consensus(peer, message),
+                *self._extra_messages(message),
+            ]
         if Lie.WITHHOLD in self.lies and isinstance(
             message, TransactionBatch | Transactions | BlockByDigest
         ):
@@ -96,14 +101,22 @@ class ByzantineNode:
             if isinstance(message, Status) and self.random.random() < 0.3:
                 return [replace(message, height=message.height + 2)]
             if isinstance(message, Blocks):
-                return [Blocks(message.request_id, self._false(message.blocks))]
+                return [
+                    Blocks(message.request_id, self._corrupt_blocks(message.blocks))
+                ]
             if isinstance(message, BlockByDigest) and message.block:
-                return [BlockByDigest(message.request_id, self._maimed(message.block))]
+                return [
+                    BlockByDigest(
+                        message.request_id, self._corrupt_block(message.block)
+                    )
+                ]
         return [message]
 
     # --- consensus ---
 
-    def _consensus(self, peer: Address, message: Message) -> list[WireMessage]:
+    def _tamper_with_consensus(
+        self, peer: Address, message: Message
+    ) -> list[WireMessage]:
         if isinstance(message, RoundChangeMessage) and Lie.UNJUSTIFIED in self.lies:
             return [self._false_claim(message)]
         if not isinstance(message, ProposalMessage):
@@ -113,36 +126,40 @@ class ByzantineNode:
         if Lie.EQUIVOCATE in self.lies and peer[0] % 2:
             return [self._equivocation(message)]
         changed: Message = message
-        for lie in self.lies:
-            changed = self._changed(lie, message, changed)
+        for behaviour in self.lies:
+            changed = self._tampered_proposal(behaviour, message, changed)
         return [changed]
 
-    def _changed(self, lie: Lie, message: ProposalMessage, so_far: Message) -> Message:
+    def _tampered_proposal(
+        self, behaviour: Lie, message: ProposalMessage, current: Message
+    ) -> Message:
         header, reference = message.block.header, message.block
-        match lie:
+        match behaviour:
             case Lie.BAD_ROOT:
-                made = replace(header, state_root=keccak256(header.state_root))
+                forged_header = replace(header, state_root=keccak256(header.state_root))
             case Lie.BAD_GAS:
-                made = replace(header, gas_used=header.gas_used + 1)
+                forged_header = replace(header, gas_used=header.gas_used + 1)
             case Lie.BAD_SEAL:
-                made = replace(header, extra_data=keccak256(header.extra_data))
+                forged_header = replace(header, extra_data=keccak256(header.extra_data))
             case Lie.BAD_TIME:
                 drift_s = self.rules.max_clock_drift_s
-                made = replace(header, timestamp=header.timestamp + 100 + drift_s)
+                forged_header = replace(
+                    header, timestamp=header.timestamp + 100 + drift_s
+                )
             case Lie.BAD_PROPOSER:
-                made = replace(header, coinbase=Address(b"\xa0" * 20))
+                forged_header = replace(header, coinbase=Address(b"\xa0" * 20))
             case Lie.BAD_BODY:
                 hashes = (*reference.transaction_hashes[:-1], keccak256(b"nothing"))
-                return self._proposed(message, BlockReference(header, hashes))
+                return self._with_block(message, BlockReference(header, hashes))
             case Lie.UNJUSTIFIED:
-                return self._unjustified(message)
+                return self._unjustified_proposal(message)
             case _:
-                return so_far
-        return self._proposed(
-            message, BlockReference(made, reference.transaction_hashes)
+                return current
+        return self._with_block(
+            message, BlockReference(forged_header, reference.transaction_hashes)
         )
 
-    def _proposed(self, message: ProposalMessage, block: BlockReference) -> Message:
+    def _with_block(self, message: ProposalMessage, block: BlockReference) -> Message:
         payload = replace(message.signed.payload, digest=block.digest)
         draft = ProposalDraft(payload, block, message.round_changes, message.prepares)
         return self._sign(draft)
@@ -152,19 +169,19 @@ class ByzantineNode:
         payload = message.signed.payload
         key = (payload.height, payload.round)
         if key not in self._fork:
-            block = self._other_block(message.block.header)
-            made = self._proposed(message, block) if block else message
-            self._fork = {key: made}
-            self._note_block(made)
+            block = self._conflicting_block(message.block.header)
+            conflicting = self._with_block(message, block) if block else message
+            self._fork = {key: conflicting}
+            self._record_block(conflicting)
         return self._fork[key]
 
-    def _other_block(self, header: Header) -> BlockReference | None:
+    def _conflicting_block(self, header: Header) -> BlockReference | None:
         if header.parent_hash != self.head.digest:
             return None
-        block = self._built(self.signer.address, header.timestamp + 1)
+        block = self._build_empty_block(self.signer.address, header.timestamp + 1)
         return BlockReference(block.header, ()) if block else None
 
-    def _unjustified(self, message: ProposalMessage) -> Message:
+    def _unjustified_proposal(self, message: ProposalMessage) -> Message:
         """Return a proposal whose justification has a randomly chosen flaw.
 
         The justification is the ROUND_CHANGE and PREPARE messages attached to a
@@ -177,25 +194,25 @@ class ByzantineNode:
         """
         payload, changes = message.signed.payload, message.round_changes
         block, prepares = message.block, message.prepares
-        trick = self.random.choice(
+        variant = self.random.choice(
             (0, 1, 2, 3, 4, 5, 6, 7, 4, 7) if prepares else (0, 1, 3, 4, 5, 6)
         )
-        if trick == 0:
+        if variant == 0:
             changes = changes[:-1]
-        elif trick == 1:
+        elif variant == 1:
             changes = (*changes[:-1], *changes[:1])
-        elif trick == 2:
+        elif variant == 2:
             prepares = prepares[:-1]
-        elif trick == 3:
-            changes = self._with_older(changes)
-        elif trick == 6:
-            changes = self._with_stranger(changes, payload)
-        elif trick == 7:
+        elif variant == 3:
+            changes = self._with_wrong_round(changes)
+        elif variant == 6:
+            changes = self._with_non_validator(changes, payload)
+        elif variant == 7:
             block, changes, prepares = self._prepared_earlier(message)
         else:
-            block, prepares = self._other_block(block.header) or block, ()
-            if trick == 5 and payload.round > 0:
-                changes = self._claiming(changes, payload, block.digest)
+            block, prepares = self._conflicting_block(block.header) or block, ()
+            if variant == 5 and payload.round > 0:
+                changes = self._with_false_claim(changes, payload, block.digest)
                 prepares = self._own_prepare(payload, block.digest)
         if payload.round == 0 and self.random.random() < 0.7:
             payload = replace(payload, round=len(self.lies))
@@ -209,21 +226,26 @@ class ByzantineNode:
         as proof.
         """
         change = message.signed.payload
-        known = [digest for at, digest in self._blocks if at == change.height]
-        if not known or self.random.random() < 0.5:
+        known_digests = [digest for at, digest in self._blocks if at == change.height]
+        if not known_digests or self.random.random() < 0.5:
             return message
         claim = RoundChange(
-            change.height, change.round, change.round - 1, self.random.choice(known)
+            change.height,
+            change.round,
+            change.round - 1,
+            self.random.choice(known_digests),
         )
         return self._sign(RoundChangeDraft(claim))
 
-    def _with_stranger(
+    def _with_non_validator(
         self, changes: tuple[Signed[RoundChange], ...], payload: Proposal
     ) -> tuple[Signed[RoundChange], ...]:
         """Replace the last ROUND_CHANGE with one signed by a non-validator."""
         draft = RoundChangeDraft(RoundChange(payload.height, payload.round))
-        made = sign_draft(draft, self.domain, SimulatedSigner(NON_VALIDATORS[0])).signed
-        return (*changes[: max(0, len(changes) - 1)], made)  # type: ignore[arg-type]
+        outsider_vote = sign_draft(
+            draft, self.domain, SimulatedSigner(NON_VALIDATORS[0])
+        ).signed
+        return (*changes[: max(0, len(changes) - 1)], outsider_vote)  # type: ignore[arg-type]
 
     def _prepared_earlier(
         self, message: ProposalMessage
@@ -244,18 +266,18 @@ class ByzantineNode:
             block = self._blocks.get((payload.height, prepared.digest))
             if block is None or prepared.round >= max(claimed, default=0):
                 continue
-            own = RoundChange(
+            own_change = RoundChange(
                 payload.height, payload.round, prepared.round, prepared.digest
             )
-            signed = self._sign(RoundChangeDraft(own)).signed
+            signed = self._sign(RoundChangeDraft(own_change)).signed
             highest = max(changes, key=lambda s: s.payload.prepared_round or 0)
             others = [s for s in changes if s.author != signed.author]
             others.sort(key=lambda s: s.author != highest.author)
-            kept = others[: max(0, len(changes) - 1)]
-            return block, (*kept, signed), seen.prepares  # type: ignore[arg-type]
+            other_changes = others[: max(0, len(changes) - 1)]
+            return block, (*other_changes, signed), seen.prepares  # type: ignore[arg-type]
         return message.block, changes, message.prepares[:-1]
 
-    def _with_older(
+    def _with_wrong_round(
         self, changes: tuple[Signed[RoundChange], ...]
     ) -> tuple[Signed[RoundChange], ...]:
         """Replace one ROUND_CHANGE with one from a different round."""
@@ -273,7 +295,7 @@ class ByzantineNode:
         rest = [signed for signed in changes if signed.author != other.author]
         return (*rest[: len(changes) - 1], other)
 
-    def _claiming(
+    def _with_false_claim(
         self,
         changes: tuple[Signed[RoundChange], ...],
         payload: Proposal,
@@ -286,9 +308,9 @@ class ByzantineNode:
         prepared.
         """
         claim = RoundChange(payload.height, payload.round, payload.round - 1, digest)
-        own = self._sign(RoundChangeDraft(claim)).signed
-        others = [signed for signed in changes if signed.author != own.author]
-        return (*others[: max(0, len(changes) - 1)], own)  # type: ignore[arg-type]
+        own_change = self._sign(RoundChangeDraft(claim)).signed
+        others = [signed for signed in changes if signed.author != own_change.author]
+        return (*others[: max(0, len(changes) - 1)], own_change)  # type: ignore[arg-type]
 
     def _own_prepare(
         self, payload: Proposal, digest: Hash32
@@ -296,44 +318,46 @@ class ByzantineNode:
         prepare = Prepare(payload.height, payload.round - 1, digest)
         return (self._sign(PrepareDraft(prepare)).signed,)  # type: ignore[return-value]
 
-    def _extras(self, message: Message) -> list[WireMessage]:
+    def _extra_messages(self, message: Message) -> list[WireMessage]:
         """Return the malicious messages to send in addition to `message`."""
-        made = list[WireMessage]()
+        extras = list[WireMessage]()
         payload = message.signed.payload
         height, round_ = payload.height, payload.round
         if Lie.DOUBLE_SIGN in self.lies:
-            for at, digest in list(self._blocks):
-                if at == height and not isinstance(payload, RoundChange):
-                    made += self._both(Proposal(height, round_, digest))
+            for block_height, digest in list(self._blocks):
+                if block_height == height and not isinstance(payload, RoundChange):
+                    extras += self._prepare_and_commit(Proposal(height, round_, digest))
         if Lie.EQUIVOCATE in self.lies and (height, round_) in self._fork:
-            made += self._both(self._fork[height, round_].signed.payload)
+            extras += self._prepare_and_commit(
+                self._fork[height, round_].signed.payload
+            )
         if Lie.FAR_ROUND in self.lies and self.random.random() < 0.2:
-            far = FAR + self.random.randrange(1_000)
-            made.append(self._sign(RoundChangeDraft(RoundChange(height, far))))
+            far_ahead = FAR_AHEAD + self.random.randrange(1_000)
+            extras.append(self._sign(RoundChangeDraft(RoundChange(height, far_ahead))))
         if Lie.REPLAY in self.lies and self._seen and self.random.random() < 0.5:
-            made.append(self.random.choice(self._seen))
+            extras.append(self.random.choice(self._seen))
         if Lie.OTHER_CHAIN in self.lies and self.random.random() < 0.2:
             other = SigningDomain(self.domain.chain_id + 1, self.domain.genesis_hash)
             draft = CommitDraft(Commit(height, round_, keccak256(b"elsewhere")))
-            made.append(sign_draft(draft, other, self.signer))
-        return made
+            extras.append(sign_draft(draft, other, self.signer))
+        return extras
 
-    def _both(self, proposed: object) -> list[WireMessage]:
+    def _prepare_and_commit(self, proposed: object) -> list[WireMessage]:
         """Sign a PREPARE and a COMMIT for a proposal, regardless of earlier votes."""
         if not isinstance(proposed, Proposal):
             return []
-        place = (proposed.height, proposed.round, proposed.digest)
-        drafts = PrepareDraft(Prepare(*place)), CommitDraft(Commit(*place))
+        vote_key = (proposed.height, proposed.round, proposed.digest)
+        drafts = PrepareDraft(Prepare(*vote_key)), CommitDraft(Commit(*vote_key))
         return [self._sign(draft) for draft in drafts]
 
-    def _note_block(self, message: Message) -> None:
+    def _record_block(self, message: Message) -> None:
         payload = message.signed.payload
         if isinstance(message, ProposalMessage):
             self._blocks[payload.height, message.block.digest] = message.block
-            while len(self._blocks) > REMEMBERED:
+            while len(self._blocks) > MAX_REMEMBERED_MESSAGES:
                 del self._blocks[next(iter(self._blocks))]
 
-    def _false(
+    def _corrupt_blocks(
         self, blocks: tuple[tuple[bytes, bytes], ...]
     ) -> tuple[tuple[bytes, bytes], ...]:
         """Corrupt the (block, certificate) pairs that are sent to a syncing peer.
@@ -341,30 +365,36 @@ class ByzantineNode:
         At random, remove commit signatures, alter the bodies or headers, or append a
         forged block.
         """
-        lie = self.random.randrange(5)
-        if blocks and lie == 0:
-            return tuple((self._maimed(block), seals) for block, seals in blocks)
-        if blocks and lie < 3:
-            return tuple((block, self._thinned(seals)) for block, seals in blocks)
-        if blocks and lie == 3:
-            return tuple((self._maimed(block, 1), seals) for block, seals in blocks)
-        forged = self._forged(blocks)
+        variant = self.random.randrange(5)
+        if blocks and variant == 0:
+            return tuple((self._corrupt_block(block), seals) for block, seals in blocks)
+        if blocks and variant < 3:
+            return tuple(
+                (block, self._without_quorum(seals)) for block, seals in blocks
+            )
+        if blocks and variant == 3:
+            return tuple(
+                (self._corrupt_block(block, 1), seals) for block, seals in blocks
+            )
+        forged = self._forge_next_block(blocks)
         return (*blocks, forged) if forged else blocks
 
-    def _thinned(self, raw: bytes) -> bytes:
+    def _without_quorum(self, raw: bytes) -> bytes:
         """Return a commit certificate with too few valid signatures for a quorum.
 
         Sometimes a duplicate signature or a non-validator's signature is added.
         """
-        true = CommitCertificate.decode(raw)
-        kept = true.seals[: max(1, quorum_of(len(self.driver.head.validators)) - 1)]
-        stranger = self._seal(
-            SimulatedSigner(NON_VALIDATORS[0]), true.height, true.digest
+        genuine = CommitCertificate.decode(raw)
+        partial_seals = genuine.seals[
+            : max(1, quorum_size(len(self.driver.head.validators)) - 1)
+        ]
+        outsider_seal = self._seal(
+            SimulatedSigner(NON_VALIDATORS[0]), genuine.height, genuine.digest
         )
-        more = self.random.choice(((), (), kept[:1], (stranger,)))
-        return replace(true, seals=(*kept, *more)).encode()
+        extra_seals = self.random.choice(((), (), partial_seals[:1], (outsider_seal,)))
+        return replace(genuine, seals=(*partial_seals, *extra_seals)).encode()
 
-    def _maimed(self, raw: bytes, later_s: int = 0) -> bytes:
+    def _corrupt_block(self, raw: bytes, later_s: int = 0) -> bytes:
         """Return a corrupted copy of the encoded block `raw`.
 
         If `later_s` is not 0, it is added to the timestamp. Otherwise the last
@@ -377,14 +407,14 @@ class ByzantineNode:
             return Block(header, block.transactions).encode()
         if block.transactions:
             return Block(block.header, block.transactions[:-1]).encode()
-        other = self._built(self.signer.address, self.head.timestamp + 1)
+        other = self._build_empty_block(self.signer.address, self.head.timestamp + 1)
         return other.encode() if other else raw
 
-    def _forged(
+    def _forge_next_block(
         self, blocks: tuple[tuple[bytes, bytes], ...]
     ) -> tuple[bytes, bytes] | None:
         """Return a forged next block with a false certificate."""
-        block = self._built(self.signer.address, self.head.timestamp)
+        block = self._build_empty_block(self.signer.address, self.head.timestamp)
         if block is None:
             return None
         return block.encode(), self._false_certificate(block, blocks).encode()
@@ -398,28 +428,28 @@ class ByzantineNode:
         block.
         """
         number, digest = block.header.number, block.digest
-        trick = self.random.randrange(5)
-        own = self._seal(self.signer, number, digest)
-        seals: tuple[Signature, ...] = (own,)
-        if trick == 1:
-            seals = (own,) * len(self.driver.head.validators)
-        elif trick == 2:
-            strangers = [SimulatedSigner(name) for name in NON_VALIDATORS]
-            others = [self._seal(signer, number, digest) for signer in strangers]
-            seals = (own, *others)[: len(self.driver.head.validators)]
-        elif trick > 2:
-            true = [CommitCertificate.decode(raw) for _, raw in blocks]
-            if not true:
-                return CommitCertificate(number, 0, digest, (own,))
-            here = replace(true[-1], height=number, digest=digest)
-            return true[-1] if trick == 3 else here
+        variant = self.random.randrange(5)
+        own_seal = self._seal(self.signer, number, digest)
+        seals: tuple[Signature, ...] = (own_seal,)
+        if variant == 1:
+            seals = (own_seal,) * len(self.driver.head.validators)
+        elif variant == 2:
+            non_validators = [SimulatedSigner(name) for name in NON_VALIDATORS]
+            others = [self._seal(signer, number, digest) for signer in non_validators]
+            seals = (own_seal, *others)[: len(self.driver.head.validators)]
+        elif variant > 2:
+            genuine = [CommitCertificate.decode(raw) for _, raw in blocks]
+            if not genuine:
+                return CommitCertificate(number, 0, digest, (own_seal,))
+            retargeted = replace(genuine[-1], height=number, digest=digest)
+            return genuine[-1] if variant == 3 else retargeted
         return CommitCertificate(number, 0, digest, seals)
 
     def _seal(self, signer: SimulatedSigner, number: int, digest: Hash32) -> Signature:
         draft = CommitDraft(Commit(number, 0, digest))
         return sign_draft(draft, self.domain, signer).signed.signature
 
-    def _built(self, coinbase: Address, timestamp: int) -> Block | None:
+    def _build_empty_block(self, coinbase: Address, timestamp: int) -> Block | None:
         """Build an empty block on the chain head; return None if that fails."""
         env = BlockEnv.after(
             self.head, self.driver.rules, timestamp=timestamp, coinbase=coinbase

@@ -16,7 +16,7 @@ from chandlery.node.driver.driver import Driver
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.simulation.history import History
-from chandlery.node.simulation.machine.ledger import PAY, PRICES, transaction
+from chandlery.node.simulation.machine.ledger import FEE_LEVELS, PAY, transaction
 
 POLL_S = 0.2
 RESEND_AFTER_S = 3.0
@@ -25,7 +25,7 @@ PAYEE = Address(b"\x5a" * 20)
 MAX_IDLE_S = 1.5
 
 
-def account_of(number: int) -> Address:
+def client_account(number: int) -> Address:
     """Return the address of the funded client account with this index."""
     return Address(bytes([0x10 + number]) * 20)
 
@@ -68,23 +68,23 @@ class Client:
         while True:
             if self.queue:
                 kind, argument = self.queue.pop(0)
-                await self._finish(kind, argument)
+                await self._send_until_final(kind, argument)
             elif self.stopping:
                 return
             elif is_shopping:
-                await self._finish(PAY, PAYEE)
+                await self._send_until_final(PAY, PAYEE)
             await asyncio.sleep(self.random.random() * MAX_IDLE_S)
 
-    async def _finish(self, kind: int, argument: Address) -> None:
-        raw = transaction(self.account, self.nonce, kind, argument, PRICES - 1)
+    async def _send_until_final(self, kind: int, argument: Address) -> None:
+        raw = transaction(self.account, self.nonce, kind, argument, FEE_LEVELS - 1)
         self.pending = raw
         digest = keccak256(raw)
-        while not await self._offer(raw, digest):  # noqa: ASYNC110
+        while not await self._submit_and_wait(raw, digest):  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
         self.pending = None
         self.nonce += 1
 
-    async def _offer(self, raw: bytes, digest: Hash32) -> bool:
+    async def _submit_and_wait(self, raw: bytes, digest: Hash32) -> bool:
         """Submit the transaction `raw` to a random host. Return whether it appeared in
         a final block within RESEND_AFTER_S.
         """
@@ -103,27 +103,29 @@ class Client:
         for _ in range(int(RESEND_AFTER_S / POLL_S)):
             if server.driver is not driver:
                 return False
-            place = server.location(digest)
-            if place is not None:
+            location = server.location(digest)
+            if location is not None:
                 self.history.acknowledged[digest] = server.name
-                self.history.note(server.name, f"acknowledges {digest.hex()[:8]}")
+                self.history.log_event(server.name, f"acknowledges {digest.hex()[:8]}")
                 return True
             await asyncio.sleep(POLL_S)
         return False
 
 
-async def burst(server: Server, account: Address, count: int, random: Random) -> None:
+async def submit_burst(
+    server: Server, account: Address, count: int, random: Random
+) -> None:
     """Submit a batch of transactions with random fees, without awaiting finality."""
     driver = server.driver
     if driver is None:
         return
     [(nonce, _)] = driver.executor.view(driver.head.header.digest).accounts([account])
-    raws = [
-        transaction(account, nonce + i, PAY, PAYEE, random.randrange(PRICES))
+    raw_txs = [
+        transaction(account, nonce + i, PAY, PAYEE, random.randrange(FEE_LEVELS))
         for i in range(count)
     ]
     try:
         async with asyncio.timeout(SUBMIT_TIMEOUT_S):
-            await server.submit(raws)
+            await server.submit(raw_txs)
     except TimeoutError:
         return

@@ -14,9 +14,9 @@ from chandlery.node.chain.validators import Signer, SigningDomain
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.gossip.messages import CollectedSignatures, Signatures
 from chandlery.node.primitives.types import Address
-from chandlery.node.simulation.history import CONSENSUS
-from chandlery.node.simulation.machine.keys import name_of
-from chandlery.node.simulation.machine.network import decoded
+from chandlery.node.simulation.history import CONSENSUS_TYPES
+from chandlery.node.simulation.machine.keys import host_name
+from chandlery.node.simulation.machine.network import encode_and_decode
 from chandlery.node.simulation.mutations import Mutator
 from chandlery.node.transport.frames import FrameError, encode
 
@@ -25,7 +25,7 @@ MUTATION_RATES = (0.0, 0.0, 0.3, 1.0, 1.0)
 FORWARDING_RATES = (0.0, 0.0, 0.05, 0.3)
 WITHHELD_SHARES = (0.0, 0.0, 0.1, 0.4)
 """The possible shares of the message types that a node never sends."""
-WITHHOLDS_LARGE, LARGE_BYTES = 0.3, 512
+WITHHOLD_LARGE_PROBABILITY, LARGE_BYTES = 0.3, 512
 """The probability that a node sends only small frames, and the size limit of those."""
 OBSERVED_SHARE = 0.2
 """The share of received messages whose values are kept for later mutations."""
@@ -51,18 +51,20 @@ class Fuzzer:
         """`note` adds a line to the event log."""
         self._random = random
         self._domain = domain
-        self._own = signer.address
-        self._note = note
+        self._own_address = signer.address
+        self._log_event = note
         self._choices = Random(0)
         self._mutator = Mutator(self._choices, domain, signer)
         self._honest = list(honest)
         count = random.choice((1, random.randint(1, len(honest)), len(honest)))
         self._victims = random.sample(self._honest, count)
-        self._mutated = {t: random.choice(MUTATION_RATES) for t in MESSAGE_TYPES}
-        self._forwarded = {t: random.choice(FORWARDING_RATES) for t in MESSAGE_TYPES}
+        self._mutation_rates = {t: random.choice(MUTATION_RATES) for t in MESSAGE_TYPES}
+        self._forwarding_rates = {
+            t: random.choice(FORWARDING_RATES) for t in MESSAGE_TYPES
+        }
         silence = random.choice(WITHHELD_SHARES)
-        self._withheld = [t for t in MESSAGE_TYPES if random.random() < silence]
-        self._withholds_large = random.random() < WITHHOLDS_LARGE
+        self._withheld_types = [t for t in MESSAGE_TYPES if random.random() < silence]
+        self._withholds_large = random.random() < WITHHOLD_LARGE_PROBABILITY
         self._seeds = {
             t: random.choice((0, random.getrandbits(32))) for t in MESSAGE_TYPES
         }
@@ -72,16 +74,16 @@ class Fuzzer:
         """Return the messages to send to `peer` in place of `message`."""
         kind, random = type(message), self._random
         is_too_large = self._withholds_large and len(encode(message)) > LARGE_BYTES
-        if kind in self._withheld or is_too_large:
+        if kind in self._withheld_types or is_too_large:
             return []
-        if peer not in self._victims or random.random() >= self._mutated[kind]:
+        if peer not in self._victims or random.random() >= self._mutation_rates[kind]:
             return [message]
         changed = self._mutate(peer, message)
         return random.choice(
             ([changed], [changed], [changed, message], [message, changed])
         )
 
-    def forwarded(
+    def messages_to_forward(
         self, peer: Address, message: WireMessage
     ) -> list[tuple[Address, WireMessage]]:
         """Return the (receiver, message) pairs to send on receiving `message`."""
@@ -90,19 +92,22 @@ class Fuzzer:
             return []
         if random.random() < OBSERVED_SHARE:
             self._mutator.observe(message)
-        if random.random() >= self._forwarded[type(message)]:
+        if random.random() >= self._forwarding_rates[type(message)]:
             return []
         target = random.choice((peer, random.choice(self._victims)))
         return [(target, self._mutate(target, message))]
 
-    def screened(self, message: WireMessage) -> WireMessage | None:
+    def strip_own_signatures(self, message: WireMessage) -> WireMessage | None:
         """Remove the node's own signatures from a message that it receives.
 
         Otherwise the node would notice the forgeries and stop signing.
         """
         if isinstance(message, Signatures | CollectedSignatures):
             return replace(message, messages=())
-        if isinstance(message, CONSENSUS) and message.signed.author == self._own:
+        if (
+            isinstance(message, CONSENSUS_TYPES)
+            and message.signed.author == self._own_address
+        ):
             return None
         return message
 
@@ -111,10 +116,12 @@ class Fuzzer:
         for _ in range(MAX_ATTEMPTS):
             changed = self._mutator.mutate(message)
             try:
-                changed = decoded(changed, self._domain)
+                changed = encode_and_decode(changed, self._domain)
             except FrameError:
                 if self._random.random() >= MALFORMED_SHARE:
                     continue
-            self._note(f"mutates {'.'.join(self._mutator.path)} for {name_of(peer)}")
+            self._log_event(
+                f"mutates {'.'.join(self._mutator.path)} for {host_name(peer)}"
+            )
             return changed
         return message

@@ -22,14 +22,14 @@ from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.queues import DropReason
 
-CONSENSUS = (PrepareMessage, CommitMessage, ProposalMessage, RoundChangeMessage)
+CONSENSUS_TYPES = (PrepareMessage, CommitMessage, ProposalMessage, RoundChangeMessage)
 """The consensus message types. All other messages belong to gossip and sync."""
 KINDS = tuple(code.name for code in MessageCode)
 """Message type names by code. A tuple lookup is faster than the enum's `name`."""
 
 
 @dataclass(frozen=True, slots=True)
-class FirstSent:
+class SentMessageRecord:
     """A record of the first time that a host sent one of its own consensus messages.
 
     Retransmissions are not recorded, except for the first one after a restart.
@@ -51,7 +51,7 @@ class FirstSent:
 
 
 @dataclass(frozen=True, slots=True)
-class Final:
+class FinalBlockRecord:
     """A record that a host durably stored a final block."""
 
     at_ms: int
@@ -61,7 +61,7 @@ class Final:
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class ExitRecord:
     """A record that a host's node exited without being stopped by the simulation."""
 
     at_ms: int
@@ -82,7 +82,7 @@ class Equivocation:
 
 
 @dataclass(frozen=True, slots=True)
-class Recovered:
+class RecoveryRecord:
     """A record that `chandlery recover` was simulated on a host.
 
     The command replaces the host's log of signed messages. Afterwards the host may sign
@@ -109,11 +109,11 @@ class History:
 
     now_ms: Callable[[], int]
     lines: list[str] = field(default_factory=list)
-    signed: list[FirstSent] = field(default_factory=list)
-    finals: list[Final] = field(default_factory=list)
-    ended: list[Ended] = field(default_factory=list)
-    recovered: list[Recovered] = field(default_factory=list)
-    doubled: dict[Equivocation, int] = field(default_factory=dict)
+    signed: list[SentMessageRecord] = field(default_factory=list)
+    finals: list[FinalBlockRecord] = field(default_factory=list)
+    ended: list[ExitRecord] = field(default_factory=list)
+    recovered: list[RecoveryRecord] = field(default_factory=list)
+    equivocations: dict[Equivocation, int] = field(default_factory=dict)
     """Maps each observed equivocation to the time of the observation, in ms. The
     observing host must store evidence of the equivocation.
     """
@@ -148,11 +148,11 @@ class History:
     restored_ms: dict[str, int] = field(default_factory=dict)
     """The time at which each restored validator was started again."""
 
-    def note(self, host: str, what: str) -> None:
+    def log_event(self, host: str, what: str) -> None:
         """Add a line to the log."""
         self.lines.append(f"{self.now_ms():>7} {host:<2} {what}")
 
-    def note_bytes(self, raw: bytes) -> None:
+    def mix_into_digest(self, raw: bytes) -> None:
         """Mix a message's bytes into the history's hash without adding a log line."""
         self._wire.update(raw)
 
@@ -167,15 +167,15 @@ class History:
 
 def describe(message: object) -> str:
     """Return a short description of a message for the event log."""
-    if not isinstance(message, CONSENSUS):
+    if not isinstance(message, CONSENSUS_TYPES):
         return type(message).__name__
     payload: Payload = message.signed.payload
     kind = KINDS[payload.code]
     if isinstance(payload, RoundChange):
         digest = payload.prepared_digest
         prepared = f" prepared {payload.prepared_round}" if digest else ""
-        carried = (
+        prepare_count = (
             len(message.prepares) if isinstance(message, RoundChangeMessage) else 0
         )
-        return f"{kind} {payload.height}/{payload.round}{prepared} +{carried}"
+        return f"{kind} {payload.height}/{payload.round}{prepared} +{prepare_count}"
     return f"{kind} {payload.height}/{payload.round} {payload.digest.hex()[:8]}"

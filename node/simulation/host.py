@@ -12,44 +12,53 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
-from chandlery.node.app.restarts import until_safe
+from chandlery.node.app.restarts import wait_until_safe_to_sign
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import CommitCertificate, SigningDomain
 from chandlery.node.driver.context import DriverPorts, DriverSettings
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.heads import FinalBlock
-from chandlery.node.driver.ports import Lanes, StorageFailed
+from chandlery.node.driver.ports import StorageFailed, WorkerThreads
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.gossip.records import NodeRecord
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.simulation.byzantine import ByzantineNode
 from chandlery.node.simulation.checkers.evidence import (
-    EquivocationWatch,
-    forget_unstored,
+    EquivocationRecorder,
+    excuse_lost_evidence,
 )
 from chandlery.node.simulation.fuzzer import Fuzzer
-from chandlery.node.simulation.history import Ended, Final, History, Recovered
+from chandlery.node.simulation.history import (
+    ExitRecord,
+    FinalBlockRecord,
+    History,
+    RecoveryRecord,
+)
 from chandlery.node.simulation.machine.disk import Disk, PowerLost, SimulatedBlockStore
 from chandlery.node.simulation.machine.keys import SimulatedSigner, SimulatedVerifier
 from chandlery.node.simulation.machine.ledger import (
-    Executions,
+    ExecutionCache,
+    ExecutionTimeModel,
     Ledger,
-    Processor,
     StateDisk,
 )
-from chandlery.node.simulation.machine.network import Port, Wire
+from chandlery.node.simulation.machine.network import NetworkPort, SimulatedNetwork
 from chandlery.node.simulation.machine.virtual_time import (
     OWNER,
-    Lane,
     NodeClock,
+    SimulatedWorker,
     VirtualLoop,
 )
 from chandlery.node.simulation.observer import Observer
 from chandlery.node.simulation.plan import Lie
-from chandlery.node.simulation.repairs import Repairs
-from chandlery.node.storage.directory import RETURNING
-from chandlery.node.storage.log_recovery import NodeFacts
-from chandlery.node.storage.safety_log import Binding, FileSafetyLog, SafetyLogCorrupt
+from chandlery.node.simulation.repairs import RepairCommands
+from chandlery.node.storage.directory import LOST_LOG_MARKER
+from chandlery.node.storage.log_recovery import NodeRecoveryInfo
+from chandlery.node.storage.safety_log import (
+    FileSafetyLog,
+    SafetyLogBinding,
+    SafetyLogCorrupt,
+)
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import PoolLimits
 
@@ -63,8 +72,8 @@ POOL_LIFETIMES_MS = 8_000, 3_000
 transaction, the second to one that waits for a missing earlier nonce.
 """
 SETTINGS = DriverSettings(sync_timeout_ms=1_500, status_interval_ms=1_000)
-DISK_S, EXECUTOR_S, BACKGROUND_S = 0.004, 0.003, 0.006
-QUICK_SHARE = 0.5
+DISK_LATENCY_S, EXECUTOR_LATENCY_S, BACKGROUND_LATENCY_S = 0.004, 0.003, 0.006
+FAST_MODE_PROBABILITY = 0.5
 """The probability that a node starts in fast mode. In fast mode, the simulated disk has
 no latency, and small jobs run on the event loop instead of on a worker thread.
 """
@@ -75,12 +84,12 @@ class SharedEnvironment:
     """The objects shared by all hosts of a simulation."""
 
     loop: VirtualLoop
-    wire: Wire
+    wire: SimulatedNetwork
     history: History
     genesis: Genesis
     domain: SigningDomain
     pool_limit: int
-    executions: Executions
+    executions: ExecutionCache
     suspects: tuple[Address, ...]
     """The validators whose keys may sign conflicting messages."""
     record: Callable[[str, dict[str, object]], None] | None = None
@@ -104,7 +113,7 @@ class Host:
         self.random = random
         self.lies = lies
         self.disk = Disk(random)
-        self.disk.on_cut = self._on_power_cut
+        self.disk.on_power_cut = self._on_power_cut
         self.clock = NodeClock(around.loop, rate)
         self.signer = SimulatedSigner(name)
         self.context = copy_context()
@@ -119,16 +128,16 @@ class Host:
         """The running node, or None while the host is down."""
         self.observer: Observer | None = None
         self.ledger: Ledger | None = None
-        self.refused = ""
+        self.exit_reason = ""
         """The error message if the node has exited with code 3 and refuses to restart.
         Otherwise "".
         """
-        self.starts = 0
+        self.start_count = 0
         self.fuzzer: Fuzzer | None = None
-        self.processor: Processor | None = None
+        self.processor: ExecutionTimeModel | None = None
         """The host's execution times, if a fault slows it down at some point."""
         self.has_original_log = True
-        self.repairs = Repairs(
+        self.repairs = RepairCommands(
             around.genesis, self.signer.address, self.disk, self.store
         )
         self._around = around
@@ -136,19 +145,21 @@ class Host:
         self._lost_blocks: dict[Hash32, None] = {}
         """The blocks that a fault has deleted, which the host stores a second time."""
         self._records: Sequence[NodeRecord] = ()
-        self._lanes: list[Lane] = []
+        self._workers: list[SimulatedWorker] = []
         self._tasks: list[asyncio.Task[None]] = []
-        self._port: Port | None = None
-        self._starting: object | None = None
+        self._port: NetworkPort | None = None
+        self._startup_token: object | None = None
         """A unique object that identifies the startup in progress, or None. A crash
         resets it to None.
         """
         FileSafetyLog.create(SAFETY_LOG, self._binding, self.disk)
 
     @property
-    def _binding(self) -> Binding:
+    def _binding(self) -> SafetyLogBinding:
         genesis = self._around.genesis
-        return Binding(self.store.identity, self.signer.address, genesis.digest)
+        return SafetyLogBinding(
+            self.store.identity, self.signer.address, genesis.digest
+        )
 
     @property
     def is_up(self) -> bool:
@@ -168,12 +179,16 @@ class Host:
 
     def fuzz(self, random: Random, honest: Sequence[Address]) -> None:
         """Mutate the messages to the `honest` nodes from the next start."""
-        note = partial(self._around.history.note, self.name)
+        note = partial(self._around.history.log_event, self.name)
         self.fuzzer = Fuzzer(random, self._around.domain, self.signer, honest, note)
 
     def location(self, transaction_hash: Hash32) -> tuple[int, int] | None:
         """Return a final transaction's height and index; None if unknown or paused."""
-        return None if self.is_paused else self.store.location(transaction_hash)
+        return (
+            None
+            if self.is_paused
+            else self.store.transaction_location(transaction_hash)
+        )
 
     async def submit(self, raws: Sequence[bytes]) -> None:
         """Submit transactions to the node. If the node is paused, wait until it
@@ -191,7 +206,7 @@ class Host:
     def save(self, records: Sequence[NodeRecord]) -> None:
         """Store the peers' network addresses so that they survive a restart.
 
-        This implements `node.driver.ports.RecordKeeper`.
+        This implements `node.driver.ports.AddressRecordStore`.
         """
         self._records = records
 
@@ -200,36 +215,38 @@ class Host:
 
         Does nothing if the node is already running or refuses to restart.
         """
-        if self.is_up or self.refused or self._starting is not None:
+        if self.is_up or self.exit_reason or self._startup_token is not None:
             return
         self.disk.restart()
-        starting = self._starting = object()
-        self.starts += 1
-        self._around.history.note(self.name, f"start {self.starts}")
+        starting = self._startup_token = object()
+        self.start_count += 1
+        self._around.history.log_event(self.name, f"start {self.start_count}")
         try:
             await self._start()
         except (PowerLost, asyncio.CancelledError):
             pass  # The host crashed during startup.
         except SafetyLogCorrupt as error:
-            self._give_up(error)
+            self._refuse_restart(error)
         except StorageFailed as error:
-            self._on_end(error)
+            self._on_exit(error)
         finally:
-            if self._starting is starting:
-                self._starting = None
+            if self._startup_token is starting:
+                self._startup_token = None
 
     async def _start(self) -> None:
-        around = self._around
+        environment = self._around
         safety = FileSafetyLog(SAFETY_LOG, self._binding, self.disk, COMPACT_BYTES)
-        ledger = Ledger(around.genesis, self._state, around.executions)
+        ledger = Ledger(environment.genesis, self._state, environment.executions)
         ledger.on_commit = self._on_state
         ledger.processor = self.processor or ledger.processor
         self.ledger = ledger
-        port = Port(self.name, around.wire, around.history, self.context)
-        record = around.record
+        port = NetworkPort(
+            self.name, environment.wire, environment.history, self.context
+        )
+        record = environment.record
         ports = DriverPorts(
             self.clock,
-            self._make_lanes(),
+            self._make_workers(),
             self.store,
             safety,
             ledger,
@@ -237,101 +254,109 @@ class Host:
             self.signer,
             SimulatedVerifier(),
             (lambda entry: record(self.name, entry)) if record else None,
-            book=port.book,
+            address_book=port.address_book,
             records=self,
         )
-        port.book.restore(self._records)
-        whole_ms, gapped_ms = POOL_LIFETIMES_MS
+        port.address_book.restore(self._records)
+        lifetime_ms, gapped_ms = POOL_LIFETIMES_MS
         pool = TxPool(
             PoolLimits(
-                transactions=around.pool_limit,
+                transactions=environment.pool_limit,
                 per_sender=64,
-                lifetime_ms=whole_ms,
+                lifetime_ms=lifetime_ms,
                 gapped_lifetime_ms=gapped_ms,
             )
         )
-        driver = Driver(around.genesis, ports, pool, Gossip(pool), self._settings())
+        driver = Driver(
+            environment.genesis, ports, pool, Gossip(pool), self._settings()
+        )
         await driver.start()
         port.inbox = driver.inbox
         self._instrument(driver, port, ledger)
         self.driver, self._port = driver, port
-        self._tasks = [around.loop.create_task(driver.run())]
-        self._tasks[0].add_done_callback(self._on_done)
-        if self.disk.cached(RETURNING):
-            self._tasks.append(around.loop.create_task(self._sign_again(driver)))
-        around.wire.join(port)
+        self._tasks = [environment.loop.create_task(driver.run())]
+        self._tasks[0].add_done_callback(self._on_task_done)
+        if self.disk.cached_content(LOST_LOG_MARKER):
+            self._tasks.append(
+                environment.loop.create_task(self._resume_signing(driver))
+            )
+        environment.wire.attach_host(port)
 
-    async def _sign_again(self, driver: Driver) -> None:
+    async def _resume_signing(self, driver: Driver) -> None:
         """Restart with a new safety log once that is safe, as `node.app.main` does."""
-        above = await until_safe(driver, self.signer.address)
-        self.crash(False, f"restarts to sign above {above}")
-        self.repairs.sign_again(above)
+        safe_height = await wait_until_safe_to_sign(driver, self.signer.address)
+        self.crash(False, f"restarts to sign above {safe_height}")
+        self.repairs.resume_signing(safe_height)
         self._tasks = [self._around.loop.create_task(self.start())]
 
-    def _instrument(self, driver: Driver, port: Port, ledger: Ledger) -> None:
+    def _instrument(self, driver: Driver, port: NetworkPort, ledger: Ledger) -> None:
         """Attach the checks to a node, and its misbehaviour to a Byzantine one."""
-        around, is_byzantine = self._around, bool(self.lies or self.fuzzer)
+        environment, is_byzantine = self._around, bool(self.lies or self.fuzzer)
         port.fuzzer = self.fuzzer
         self.observer = Observer(
-            self.name, driver, self.store, self.disk, around.history
+            self.name, driver, self.store, self.disk, environment.history
         )
-        port.witness = None if is_byzantine else self.observer
-        suspects = [a for a in around.suspects if a != self.signer.address]
+        port.observer = None if is_byzantine else self.observer
+        suspects = [a for a in environment.suspects if a != self.signer.address]
         if suspects and not is_byzantine:
-            engine, history = driver._engine, around.history
-            driver._loop.engine = EquivocationWatch(
+            engine, history = driver._engine, environment.history
+            driver._loop.engine = EquivocationRecorder(
                 engine, self.name, suspects, history
             )
         if self.lies:
             port.liar = ByzantineNode(
                 self.lies,
                 self.random,
-                around.domain,
+                environment.domain,
                 self.signer,
-                around.genesis.consensus.header_rules,
+                environment.genesis.consensus.header_rules,
                 driver,
                 ledger,
             )
 
     def _settings(self) -> DriverSettings:
         addresses = self._around.wire.addresses
-        endpoint = addresses.listed(self.name) if addresses else ""
+        endpoint = addresses.listed_endpoint(self.name) if addresses else ""
         return replace(SETTINGS, endpoint=endpoint)
 
-    def _make_lanes(self) -> Lanes:
+    def _make_workers(self) -> WorkerThreads:
         loop, random = self._around.loop, self.random
-        is_quick = random.random() < QUICK_SHARE
-        disk_s = 0.0 if is_quick else DISK_S
-        executor, *_ = self._lanes = [
-            Lane(loop, lambda: random.random() * EXECUTOR_S),
-            Lane(loop, lambda: random.random() * (disk_s + self.disk.slow_s)),
-            Lane(loop, lambda: 0.0),
-            Lane(loop, lambda: random.random() * BACKGROUND_S),
+        is_quick = random.random() < FAST_MODE_PROBABILITY
+        disk_s = 0.0 if is_quick else DISK_LATENCY_S
+        executor, *_ = self._workers = [
+            SimulatedWorker(loop, lambda: random.random() * EXECUTOR_LATENCY_S),
+            SimulatedWorker(
+                loop, lambda: random.random() * (disk_s + self.disk.max_extra_latency_s)
+            ),
+            SimulatedWorker(loop, lambda: 0.0),
+            SimulatedWorker(loop, lambda: random.random() * BACKGROUND_LATENCY_S),
         ]
         if self.processor:
-            executor.duration_s = self.processor.take_spent_s
+            executor.duration_s = self.processor.drain_spent_s
         # A slow block is a large one, which a node never executes on its event loop.
-        return Lanes(*self._lanes, small_at_once=is_quick and not self.processor)
+        return WorkerThreads(
+            *self._workers, inline_small_work=is_quick and not self.processor
+        )
 
     def crash(self, is_power_cut: bool, why: str) -> None:
         """Kill the node's process; a power cut also loses unsynced writes."""
-        if self.driver is None and self._starting is None:
+        if self.driver is None and self._startup_token is None:
             return
         # Mark any startup in progress as aborted. The startup task notices a crash only
         # at its next use of a worker thread. By then the host may already have
         # restarted.
-        self._starting = None
-        self._around.history.note(self.name, f"down: {why}")
+        self._startup_token = None
+        self._around.history.log_event(self.name, f"down: {why}")
         if self.observer is not None:
             self.observer.close()
-            kept = self.store.evidence()
-            forget_unstored(self._around.history, self.name, kept)
+            stored_evidence = self.store.evidence()
+            excuse_lost_evidence(self._around.history, self.name, stored_evidence)
         if self._port is not None:
             self._port.inbox = None
-            self._around.wire.leave(self._port)
+            self._around.wire.detach_host(self._port)
         self.driver = self.observer = self._port = None
-        for lane in self._lanes:
-            lane.cut()
+        for worker in self._workers:
+            worker.cancel_all()
         tasks, self._tasks = self._tasks, []
         for task in tasks:
             task.cancel()
@@ -343,36 +368,40 @@ class Host:
 
     # --- operator actions on a host that is down ---
 
-    def place_log(self, content: bytes | None) -> None:
+    def overwrite_safety_log(self, content: bytes | None) -> None:
         """Overwrite the host's safety log with `content`; None deletes the file."""
-        self.disk.place(SAFETY_LOG.name, content)
+        self.disk.overwrite(SAFETY_LOG.name, content)
         self.has_original_log = False
 
-    def recover_log(self, above: int | None, network: Sequence[NodeFacts] = ()) -> None:
+    def recover_log(
+        self, above: int | None, network: Sequence[NodeRecoveryInfo] = ()
+    ) -> None:
         """Create a new safety log with `chandlery recover`."""
         height = self.repairs.recover(above, network)
         self.has_original_log = False
-        self.refused = ""
+        self.exit_reason = ""
         history = self._around.history
-        history.recovered.append(Recovered(history.now_ms(), self.name, height))
-        history.note(self.name, f"recovered: signs above {height}")
+        history.recovered.append(RecoveryRecord(history.now_ms(), self.name, height))
+        history.log_event(self.name, f"recovered: signs above {height}")
 
     def restore(self, snapshot: Sequence[FinalBlock]) -> None:
         """Install a snapshot of these blocks with `chandlery restore`."""
         self.repairs.restore(snapshot)
         self._state = StateDisk()
-        self._around.history.note(self.name, f"restored at {self.height}")
+        self._around.history.log_event(self.name, f"restored at {self.height}")
 
     def lose_blocks(self) -> None:
         """Replace the block store with an empty one (`chandlery recover --blocks`)."""
-        self._lost_blocks |= dict.fromkeys(f.header.digest for f in self.store.finals)
+        self._lost_blocks |= dict.fromkeys(
+            f.header.digest for f in self.store.final_blocks
+        )
         self.repairs.recover_blocks()
         self._state = StateDisk()
-        forget_unstored(self._around.history, self.name, ())
+        excuse_lost_evidence(self._around.history, self.name, ())
 
     def become_copy_of(self, other: "Host") -> None:
         """Copy another host's whole disk, like a wrongly restored backup."""
-        self.place_log(other.disk.durable(SAFETY_LOG.name))
+        self.overwrite_safety_log(other.disk.durable_content(SAFETY_LOG.name))
         self.store.copy_from(other.store)
         self._state.states = list(other._state.states)
 
@@ -384,7 +413,7 @@ class Host:
         The simulation calls this once per virtual second.
         """
         if self.observer is not None and self.is_up and not self.is_paused:
-            self.observer.look()
+            self.observer.check_node()
             if self.ledger is not None and self.random.random() < 0.4:
                 self.ledger.flush()
 
@@ -397,10 +426,12 @@ class Host:
         if header.digest in self._lost_blocks:
             del self._lost_blocks[header.digest]
             return
-        at = f"{header.number} {header.digest.hex()[:8]}"
-        history.note(self.name, f"final {at} with {len(final.hashes)}")
+        block_label = f"{header.number} {header.digest.hex()[:8]}"
+        history.log_event(self.name, f"final {block_label} with {len(final.hashes)}")
         certificate = CommitCertificate.decode(final.certificate)
-        history.finals.append(Final(history.now_ms(), self.name, final, certificate))
+        history.finals.append(
+            FinalBlockRecord(history.now_ms(), self.name, final, certificate)
+        )
 
     def _on_state(self, digest: Hash32) -> None:
         """Record a violation if a block's state is committed before the block is
@@ -412,22 +443,22 @@ class Host:
         if self.store.height_of(digest) is None:
             self._around.history.ahead.append(f"{digest.hex()[:8]} at {self.name}")
 
-    def _on_done(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if task.cancelled() or task not in self._tasks:
             return
         error = task.exception()
         if not isinstance(error, PowerLost):
-            self._on_end(error)
+            self._on_exit(error)
 
-    def _on_end(self, error: BaseException | None) -> None:
+    def _on_exit(self, error: BaseException | None) -> None:
         """Record that the node exited, and take the host down."""
         history = self._around.history
-        history.note(self.name, f"ended: {error!r}")
-        history.ended.append(Ended(history.now_ms(), self.name, error))
+        history.log_event(self.name, f"ended: {error!r}")
+        history.ended.append(ExitRecord(history.now_ms(), self.name, error))
         self.crash(False, "ended")
         if getattr(error, "exit_code", None) == 3:
-            self.refused = str(error)
+            self.exit_reason = str(error)
 
-    def _give_up(self, error: Exception) -> None:
-        self._on_end(error)
-        self.refused = str(error)
+    def _refuse_restart(self, error: Exception) -> None:
+        self._on_exit(error)
+        self.exit_reason = str(error)

@@ -29,7 +29,7 @@ Codec = tuple[Callable[[bytes], Any], Callable[[Any], bytes]]
 MAX_SAMPLES = 8
 """Maximum number of earlier values that are kept per field name."""
 LARGE_NUMBERS = (1_000, 2**32, 2**63 - 1)
-LONG_LIST = 600
+LIST_PADDING_COUNT = 600
 """Number of copies with which a list is padded. That many transactions exceed the size
 limit of a simulated block.
 """
@@ -69,12 +69,12 @@ class Mutator:
         """Remember the values in a message, for use in later changes."""
         if isinstance(value, tuple):
             for item in value[:2]:
-                self._samples_of(name).append(item)
+                self._similar_samples(name).append(item)
         elif value is not None:
-            self._samples_of(name).append(value)
+            self._similar_samples(name).append(value)
         if isinstance(value, Signed):
             # A vote is also a possible item of the lists named after its type.
-            self._samples_of(f"{value.payload.code.name.lower()}s").append(value)
+            self._similar_samples(f"{value.payload.code.name.lower()}s").append(value)
         if is_dataclass(value):
             for inner in field_names(value.__class__):
                 self.observe(getattr(value, inner), inner)
@@ -82,10 +82,10 @@ class Mutator:
     def mutate(self, message: T) -> T:
         """Return a copy of `message` with one random field changed."""
         self.path = [type(message).__name__]
-        changed: T = self._record(message)
+        changed: T = self._mutate_record(message)
         return changed
 
-    def _samples_of(self, name: str) -> deque[Any]:
+    def _similar_samples(self, name: str) -> deque[Any]:
         """Return earlier values of the fields whose names end in the same word, such
         as `digest` and `prepared_digest`.
         """
@@ -94,19 +94,23 @@ class Mutator:
             self._samples[word] = deque(maxlen=MAX_SAMPLES)
         return self._samples[word]
 
-    def _value(self, value: Any, name: str) -> Any:
+    def _mutate_value(self, value: Any, name: str) -> Any:
         if isinstance(value, tuple):
-            return self._list(value, name)
+            return self._mutate_list(value, name)
         if value is None or self._random.random() < (0.6 if _is_opaque(value) else 0.1):
-            samples = self._samples_of(name)
-            alike = [
-                s for s in samples if value is None or _type_of(s) == _type_of(value)
+            samples = self._similar_samples(name)
+            same_type = [
+                s for s in samples if value is None or _type_key(s) == _type_key(value)
             ]
-            if others := [sample for sample in alike if sample != value]:
+            if others := [sample for sample in same_type if sample != value]:
                 return self._random.choice(others)
-        return self._record(value) if is_dataclass(value) else self._scalar(value)
+        return (
+            self._mutate_record(value)
+            if is_dataclass(value)
+            else self._mutate_scalar(value)
+        )
 
-    def _scalar(self, value: Any) -> Any:
+    def _mutate_scalar(self, value: Any) -> Any:
         choice = self._random.choice
         match value:
             case bool():
@@ -118,61 +122,74 @@ class Mutator:
             case str():
                 return choice(("", value[:-1], value + "1"))
             case bytes():
-                return self._bytes(value)
+                return self._mutate_bytes(value)
         return value
 
-    def _record(self, record: Any) -> Any:
+    def _mutate_record(self, record: Any) -> Any:
         names = field_names(record.__class__)
-        weights = [_weight(name, getattr(record, name)) for name in names]
+        weights = [_field_weight(name, getattr(record, name)) for name in names]
         [name] = self._random.choices(names, weights)
         self.path.append(name)
-        changed = replace(record, **{name: self._value(getattr(record, name), name)})
-        return changed if name == "signature" else self._made_consistent(changed)
+        changed = replace(
+            record, **{name: self._mutate_value(getattr(record, name), name)}
+        )
+        return (
+            changed if name == "signature" else self._update_dependent_fields(changed)
+        )
 
-    def _list(self, items: tuple[Any, ...], name: str) -> tuple[Any, ...]:
+    def _mutate_list(self, items: tuple[Any, ...], name: str) -> tuple[Any, ...]:
         random = self._random
-        at = random.randrange(len(items)) if items else 0
-        before, chosen, after = items[:at], items[at : at + 1], items[at + 1 :]
-        if items and random.random() < (0.2 if _is_opaque(items[at]) else 0.7):
-            return (*before, self._value(items[at], name), *after)
-        if not (samples := self._samples_of(name) or items):
+        index = random.randrange(len(items)) if items else 0
+        before, selected, after = (
+            items[:index],
+            items[index : index + 1],
+            items[index + 1 :],
+        )
+        if items and random.random() < (0.2 if _is_opaque(items[index]) else 0.7):
+            return (*before, self._mutate_value(items[index], name), *after)
+        if not (samples := self._similar_samples(name) or items):
             return items
         item = random.choice(samples)
         options = [(*items, item)]
         if isinstance(item, bytes):
-            options += [(*items, b""), items + (chosen or (item,)) * LONG_LIST] * 2
+            options += [
+                (*items, b""),
+                items + (selected or (item,)) * LIST_PADDING_COUNT,
+            ] * 2
         if items:
             shorter = random.choice(((), before + after))
-            options += [shorter, items + chosen, after + chosen + before]
+            options += [shorter, items + selected, after + selected + before]
         return random.choice([option for option in options if option != items])
 
-    def _bytes(self, raw: bytes) -> bytes:
+    def _mutate_bytes(self, raw: bytes) -> bytes:
         random = self._random
         if not _is_opaque(raw) and random.random() < 0.9:
             for decode, encode in self._codecs:
                 # A ValueError means that the bytes are not in this format.
                 with suppress(ValueError):
-                    return encode(self._record(decode(raw)))
+                    return encode(self._mutate_record(decode(raw)))
         if not raw or random.random() < 0.2:
             return random.choice((b"", raw[:-1], raw + b"\0"))
         flipped = bytearray(raw)
         flipped[random.randrange(len(raw))] ^= 1 << random.randrange(8)
         return bytes(flipped)
 
-    def _made_consistent(self, record: Any) -> Any:
+    def _update_dependent_fields(self, record: Any) -> Any:
         """Update the hashes and own signatures that depend on a changed field."""
-        own = self._signer.address
+        own_address = self._signer.address
         match record:
-            case Signed() if record.author == own or self._random.random() < 0.5:
+            case Signed() if (
+                record.author == own_address or self._random.random() < 0.5
+            ):
                 return self._sign(record.payload)
-            case ProposalMessage(signed, block) if signed.author == own:
+            case ProposalMessage(signed, block) if signed.author == own_address:
                 payload = signed.payload
                 if payload.digest != block.digest:
                     payload = replace(payload, digest=block.digest)
                     return replace(record, signed=self._sign(payload))
             case RoundChange(prepared_round=None, prepared_digest=bytes()):
                 return replace(record, prepared_round=max(0, record.round - 1))
-            case NodeRecord(address, kind, at_ms, location) if address == own:
+            case NodeRecord(address, kind, at_ms, location) if address == own_address:
                 return sign_record(self._signer, self._domain, kind, at_ms, location)
         return record
 
@@ -181,7 +198,7 @@ class Mutator:
         return Signed(payload, self._signer.address, self._signer.sign(digest))
 
 
-def _weight(name: str, value: object) -> int:
+def _field_weight(name: str, value: object) -> int:
     """Return how likely a field is to be changed, relative to the other fields."""
     if isinstance(value, tuple):
         return 8 if value else 2
@@ -193,7 +210,7 @@ def _is_opaque(value: object) -> bool:
     return isinstance(value, bytes) and len(value) <= MAX_OPAQUE_BYTES
 
 
-def _type_of(value: object) -> tuple[type, ...]:
+def _type_key(value: object) -> tuple[type, ...]:
     """Return a value's class, and for a signed message also that of its payload."""
     return (
         (Signed, type(value.payload)) if isinstance(value, Signed) else (type(value),)

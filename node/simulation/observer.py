@@ -19,46 +19,54 @@ from chandlery.node.consensus.messages import (
 )
 from chandlery.node.consensus.round_state import (
     FUTURE_MESSAGES_PER_PEER,
-    FUTURE_PEERS,
     FUTURE_PROPOSALS_PER_PEER,
+    MAX_FUTURE_PEERS,
     MAX_KNOWN_BLOCKS,
-    ROUNDS_KEPT,
+    MAX_RETAINED_ROUNDS,
     Phase,
 )
 from chandlery.node.consensus.safety import SigningGuard
-from chandlery.node.driver.commits import MAX_UNWRITTEN
-from chandlery.node.driver.context import MAX_BODIES, MAX_OPEN
+from chandlery.node.driver.commits import MAX_UNINDEXED_BLOCKS
+from chandlery.node.driver.context import MAX_CACHED_BODIES, MAX_PENDING_REQUESTS
 from chandlery.node.driver.driver import Driver
-from chandlery.node.driver.fetching import MAX_STASHED
-from chandlery.node.driver.loop import MAX_QUEUED
-from chandlery.node.driver.peers import MAX_SERVING
+from chandlery.node.driver.fetching import MAX_FETCHED_BLOCKS
+from chandlery.node.driver.loop import MAX_QUEUED_EVENTS
+from chandlery.node.driver.peers import MAX_CONCURRENT_BLOCK_REQUESTS
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.driver.signatures import MAX_OBSERVED_VALIDATORS
-from chandlery.node.driver.transactions import MAX_WAITING
+from chandlery.node.driver.transactions import MAX_QUEUED_TRANSACTIONS
 from chandlery.node.gossip.catch_up import MAX_BUFFERED_BLOCKS, MAX_PEERS
-from chandlery.node.gossip.gossip import MAX_BACKLOG, MAX_RELAY_PENDING, MAX_WANTS
+from chandlery.node.gossip.gossip import (
+    MAX_BACKLOG,
+    MAX_CONCURRENT_FETCHES,
+    MAX_RELAY_PENDING,
+)
 from chandlery.node.gossip.messages import (
-    MAX_BLOCKS_PER_ANSWER,
+    MAX_BLOCKS_PER_RESPONSE,
     MAX_OBSERVED_SIGNATURES,
 )
 from chandlery.node.primitives.types import Hash32
-from chandlery.node.simulation.history import CONSENSUS, FirstSent, History
+from chandlery.node.simulation.history import (
+    CONSENSUS_TYPES,
+    History,
+    SentMessageRecord,
+)
 from chandlery.node.simulation.machine.disk import Disk, SimulatedBlockStore
-from chandlery.node.simulation.plan import liars_survived
+from chandlery.node.simulation.plan import byzantine_tolerated
 from chandlery.node.storage.safety_log import (
     CHECKSUM_BYTES,
     FRAME_BYTES,
     HEADER_BYTES,
-    SIGNED,
-    state_of,
+    SIGNED_RECORD_TAG,
+    decode_safety_state,
 )
-from chandlery.node.txpool.queues import Dropped
+from chandlery.node.txpool.queues import DroppedTransaction
 
 Row = tuple[str, int, int]
-MAX_SIGNATURES_KNOWN = 4_096
+MAX_CACHED_SIGNATURES = 4_096
 """Maximum number of signatures that a node may cache for its own messages. The cache
-covers the last KEPT_HEIGHTS heights. The limit is high because one height can take many
-rounds during an outage.
+covers the last RETAINED_HEIGHTS heights. The limit is high because one height can take
+many rounds during an outage.
 """
 MAX_TASKS = 4_096
 """Maximum number of asyncio tasks that a node may have. Each peer request in progress
@@ -66,13 +74,17 @@ needs a few tasks.
 """
 
 
-def overflows(driver: Driver) -> list[str]:
+def find_overflows(driver: Driver) -> list[str]:
     """Return a description of each buffer that exceeds its limit."""
-    rows = [*_engine(driver), *_driver(driver), *_peers(driver)]
+    rows = [
+        *_engine_buffer_sizes(driver),
+        *_driver_buffer_sizes(driver),
+        *_peer_buffer_sizes(driver),
+    ]
     return [f"{name}: {held}, limit {most}" for name, held, most in rows if held > most]
 
 
-def lagging(driver: Driver) -> str:
+def describe_round_lag(driver: Driver) -> str:
     """Return a description of the problem if the node is stuck in an old consensus
     round. Otherwise return "".
 
@@ -82,15 +94,15 @@ def lagging(driver: Driver) -> str:
     height = driver._engine._height
     if height is None or height.state.phase is Phase.FINAL:
         return ""
-    state, own = height.state, driver.inbox.context.ports.signer.address
+    state, own_address = height.state, driver.inbox.context.ports.signer.address
     log, latest = state.log, list[int]()
-    for who in state.validators.addresses:
-        change = log._round_changes.get(who)
+    for validator in state.validators.addresses:
+        change = log._round_changes.get(validator)
         rounds = [change.signed.payload.round] if change else []
-        rounds += [*log._prepares.get(who, {}), *log._commits.get(who, {})]
-        if who != own and rounds:
+        rounds += [*log._prepares.get(validator, {}), *log._commits.get(validator, {})]
+        if validator != own_address and rounds:
             latest.append(max(rounds))
-    needed = liars_survived(len(state.validators)) + 1
+    needed = byzantine_tolerated(len(state.validators)) + 1
     target = sorted(latest, reverse=True)[needed - 1] if len(latest) >= needed else 0
     if target <= state.round:
         return ""
@@ -100,8 +112,8 @@ def lagging(driver: Driver) -> str:
 def must_retransmit(driver: Driver) -> bool:
     """Return whether the node should currently be resending its consensus messages.
 
-    A node must resend every `EngineConfig.resend_ms` if its current round is above 0
-    and it has signed a message in that round.
+    A node must resend every `EngineConfig.resend_interval_ms` if its current round is
+    above 0 and it has signed a message in that round.
     """
     height = driver._engine._height
     if height is None or height.state.round == 0 or driver._context.disk_full:
@@ -109,75 +121,97 @@ def must_retransmit(driver: Driver) -> bool:
     state = height.state
     if not state.active or state.phase is Phase.FINAL:
         return False
-    return any(m.signed.payload.round == state.round for m in state.own.values())
+    return any(
+        m.signed.payload.round == state.round for m in state.own_messages.values()
+    )
 
 
-def _engine(driver: Driver) -> Iterator[Row]:
+def _engine_buffer_sizes(driver: Driver) -> Iterator[Row]:
     engine = driver._engine
-    window = engine._future
-    for kept, most in (
+    window = engine._future_messages
+    for collection, limit in (
         (window._messages, FUTURE_MESSAGES_PER_PEER),
         (window._proposals, FUTURE_PROPOSALS_PER_PEER),
     ):
-        yield "peers in the future window", len(kept), FUTURE_PEERS
-        yield "future messages of a peer", _longest(kept.values()), most
+        yield "peers in the future window", len(collection), MAX_FUTURE_PEERS
+        yield "future messages of a peer", _max_length(collection.values()), limit
     if engine._height is None:
         return
     state = engine._height.state
     log = state.log
     for rounds in (log._proposals, log._prepares, log._commits):
-        yield "rounds kept of a validator", _longest(rounds.values()), ROUNDS_KEPT
+        yield (
+            "rounds kept of a validator",
+            _max_length(rounds.values()),
+            MAX_RETAINED_ROUNDS,
+        )
     yield "latest ROUND_CHANGEs", len(log._round_changes), len(state.validators)
     yield "known blocks", len(state.blocks), MAX_KNOWN_BLOCKS
 
 
-def _driver(driver: Driver) -> Iterator[Row]:
+def _driver_buffer_sizes(driver: Driver) -> Iterator[Row]:
     context = driver._context
-    yield "queued events", len(driver._loop._events), MAX_QUEUED
-    yield "bodies", len(context.bodies._bodies), MAX_BODIES
-    yield "stashed blocks", len(driver._fetching._stashed), MAX_STASHED
-    yield "wanted blocks", len(driver._fetching._fetcher), MAX_WANTS
+    yield "queued events", len(driver._loop._events), MAX_QUEUED_EVENTS
+    yield "bodies", len(context.bodies._bodies), MAX_CACHED_BODIES
+    yield (
+        "stashed blocks",
+        len(driver._body_fetcher._fetched_blocks),
+        MAX_FETCHED_BLOCKS,
+    )
+    yield "wanted blocks", len(driver._body_fetcher._fetcher), MAX_CONCURRENT_FETCHES
     yield "tasks", len(context.tasks._tasks), MAX_TASKS
     yield "pool", len(context.pool), context.pool.limits.transactions
-    yield "gapped", context.pool.counts[1], max(1, context.pool.limits.gapped)
-    yield "transactions to admit", driver._admission._count, MAX_WAITING
-    yield "unwritten look-ups", context.ports.store.staged_blocks(), MAX_UNWRITTEN + 1
+    yield "gapped", context.pool.counts[1], max(1, context.pool.limits.max_gapped)
+    yield "transactions to admit", driver._intake._count, MAX_QUEUED_TRANSACTIONS
+    yield (
+        "unwritten look-ups",
+        context.ports.store.staged_block_count(),
+        MAX_UNINDEXED_BLOCKS + 1,
+    )
 
 
-def _peers(driver: Driver) -> Iterator[Row]:
+def _peer_buffer_sizes(driver: Driver) -> Iterator[Row]:
     inbox = driver.inbox
-    yield "open requests", len(inbox.fetching.requests._open), MAX_OPEN
-    collected = inbox.collecting.requests._open
-    yield "open requests for signatures", len(collected), MAX_OPEN
-    served = max(inbox.serving._reading.values(), default=0)
-    yield "responses in progress for a peer", served, MAX_SERVING
-    observed = inbox.observed._messages
+    yield (
+        "open requests",
+        len(inbox.body_fetcher.requests._pending),
+        MAX_PENDING_REQUESTS,
+    )
+    collected = inbox.signature_collector.requests._pending
+    yield "open requests for signatures", len(collected), MAX_PENDING_REQUESTS
+    served = max(inbox.block_server._active_reads.values(), default=0)
+    yield "responses in progress for a peer", served, MAX_CONCURRENT_BLOCK_REQUESTS
+    observed = inbox.observed_signatures._messages
     yield "observed validators", len(observed), MAX_OBSERVED_VALIDATORS
     yield (
         "observed signatures of a validator",
-        _longest(observed.values()),
+        _max_length(observed.values()),
         MAX_OBSERVED_SIGNATURES,
     )
-    yield "own signatures known", len(inbox.own._known), MAX_SIGNATURES_KNOWN
-    machine = inbox.catching_up.machine
+    yield (
+        "own signatures known",
+        len(inbox.own_signatures._logged_digests),
+        MAX_CACHED_SIGNATURES,
+    )
+    machine = inbox.sync_runner.state_machine
     yield "peers of sync", len(machine._peers), MAX_PEERS
-    window = MAX_BUFFERED_BLOCKS + MAX_BLOCKS_PER_ANSWER
+    window = MAX_BUFFERED_BLOCKS + MAX_BLOCKS_PER_RESPONSE
     yield "blocks of sync", len(machine._buffer), window
-    gossip = inbox.spreading.gossip
+    gossip = inbox.gossip.gossip
     yield "relays", gossip.relay_count, MAX_RELAY_PENDING
-    longest = _longest(peer.backlog for peer in gossip._peers.values())
+    longest = _max_length(peer.backlog for peer in gossip._peers.values())
     yield "backlog of a peer", longest, MAX_BACKLOG
 
 
-def _longest(kept: Iterable[Sized]) -> int:
-    return max(map(len, kept), default=0)
+def _max_length(collections: Iterable[Sized]) -> int:
+    return max(map(len, collections), default=0)
 
 
 LOG_NAME = "safety.log"
 MAX_SILENCE_MS = 1_500
 """Maximum time between two retransmissions of a node's consensus messages. The limit
 applies only while the node is required to retransmit. It is three times the normal
-interval, `resend_ms`.
+interval, `resend_interval_ms`.
 """
 
 
@@ -192,11 +226,11 @@ class DurableRecords:
         self._records: list[bytes] = []
         self._payloads: list[bytes] = []
 
-    def holds(self, payload: Payload) -> bool:
+    def has_record(self, payload: Payload) -> bool:
         """Return whether the safety log on disk records the signing of `payload`."""
         self._update()
-        spelled = _spelled(payload)
-        return any(record.startswith(spelled) for record in reversed(self._records))
+        description = _record_prefix(payload)
+        return any(record.startswith(description) for record in reversed(self._records))
 
     def lock_at(self, height: int) -> PreparedCertificate | None:
         """Return the lock that the node's startup code restores from the records of
@@ -206,10 +240,10 @@ class DurableRecords:
         prefix = rlp.encode_int(height)
         pairs = zip(self._records, self._payloads, strict=True)
         payloads = [payload for record, payload in pairs if record.startswith(prefix)]
-        return SigningGuard(state_of(payloads)).prepared
+        return SigningGuard(decode_safety_state(payloads)).prepared
 
     def _update(self) -> None:
-        data = self._disk.durable(LOG_NAME)
+        data = self._disk.durable_content(LOG_NAME)
         if data == self._read:
             return
         at = len(self._read)
@@ -218,8 +252,8 @@ class DurableRecords:
         while at + FRAME_BYTES <= len(data):
             end = at + FRAME_BYTES + int.from_bytes(data[at : at + 4], "big")
             content = data[at + FRAME_BYTES : end]
-            if content[:1] == SIGNED:
-                self._records.append(_announced(content[1:]))
+            if content[:1] == SIGNED_RECORD_TAG:
+                self._records.append(_strip_list_prefix(content[1:]))
                 self._payloads.append(content)
             at = end + CHECKSUM_BYTES
         self._read = data
@@ -241,31 +275,31 @@ class Observer:
         self._store = store
         self._records = DurableRecords(disk)
         self._history = history
-        self._own = driver.inbox.context.ports.signer.address
+        self._own_address = driver.inbox.context.ports.signer.address
         self._sent: dict[object, None] = {}
         self._admitted: dict[Hash32, None] = {}
         self._suspects: dict[Hash32, None] = {}
-        self._stops = (
+        self._unsubscribers = (
             driver.admitted.subscribe(self._on_admitted),
             driver.dropped.subscribe(self._on_dropped),
         )
-        self._spoke_ms: int | None = None
+        self._last_sent_ms: int | None = None
         """The time at which the host last sent one of its own consensus messages. It
         stays None for a Byzantine host, because such hosts' messages are not observed.
         """
-        self._looked_ms = history.now_ms()
+        self._last_checked_ms = history.now_ms()
         self._was_silent = False
 
     # --- messages ---
 
     def on_sent(self, message: WireMessage) -> None:
         """Record a consensus message that this host signed, unless it is a resend."""
-        if not isinstance(message, CONSENSUS):
+        if not isinstance(message, CONSENSUS_TYPES):
             return
         signed = message.signed
-        if signed.author != self._own:
+        if signed.author != self._own_address:
             return
-        self._spoke_ms = self._history.now_ms()
+        self._last_sent_ms = self._history.now_ms()
         if signed.payload in self._sent:
             return
         self._sent[signed.payload] = None
@@ -277,14 +311,15 @@ class Observer:
         if isinstance(message, ProposalMessage):
             self.on_proposal(message)
         if isinstance(message, RoundChangeMessage):
-            self._note_lag()
+            self._record_lag()
         self._history.signed.append(
-            FirstSent(
+            SentMessageRecord(
                 self._history.now_ms(),
                 self._name,
                 message,
-                self._records.holds(signed.payload) or self._is_old(signed),
-                has_body or self._is_old(signed),
+                self._records.has_record(signed.payload)
+                or self._was_sent_before_restart(signed),
+                has_body or self._was_sent_before_restart(signed),
                 self._is_lock_durable(signed.payload.height),
             )
         )
@@ -296,7 +331,7 @@ class Observer:
         state = current.state
         return not state.active or self._records.lock_at(height) == state.prepared
 
-    def _is_old(self, signed: AnySigned) -> bool:
+    def _was_sent_before_restart(self, signed: AnySigned) -> bool:
         """Return whether the host already sent this message before a restart.
 
         Such a message may be missing from the host's current log of signed messages.
@@ -315,75 +350,78 @@ class Observer:
 
     def close(self) -> None:
         """Stop observing the transaction pool, which is lost when the host stops."""
-        self._note_signing_ban()
-        for stop in self._stops:
+        self._record_signing_ban()
+        for stop in self._unsubscribers:
             stop()
 
     def _on_admitted(self, hashes: Sequence[Hash32]) -> None:
         self._admitted.update(dict.fromkeys(hashes))
 
-    def _on_dropped(self, item: Dropped) -> None:
+    def _on_dropped(self, item: DroppedTransaction) -> None:
         self._admitted.pop(item.hash, None)
         counts = self._history.dropped
         counts[item.reason] = counts.get(item.reason, 0) + 1
 
-    def look(self) -> None:
+    def check_node(self) -> None:
         """Check the node for overfull buffers, for lagging behind in consensus rounds,
         and for transactions that left the pool without a reason.
         """
         now = self._history
-        for text in overflows(self._driver):
+        for text in find_overflows(self._driver):
             now.overflows.append(f"{self._name}: {text}")
-        self._note_lag()
-        self._note_silence()
-        self._note_signing_ban()
-        gone = {
+        self._record_lag()
+        self._record_silence()
+        self._record_signing_ban()
+        dropped = {
             digest: None
             for digest in self._admitted
-            if digest not in self._driver.pool and self._store.location(digest) is None
+            if digest not in self._driver.pool
+            and self._store.transaction_location(digest) is None
         }
         # The pool may report a dropped transaction with a delay. So count a transaction
         # as lost only if it is missing in two consecutive checks.
-        for digest in gone:
+        for digest in dropped:
             if digest in self._suspects:
                 now.untraced.append(f"{self._name}: {digest.hex()[:8]}")
                 del self._admitted[digest]
-        self._suspects = gone
+        self._suspects = dropped
         self._admitted = {
-            d: None for d in self._admitted if d in self._driver.pool or d in gone
+            d: None for d in self._admitted if d in self._driver.pool or d in dropped
         }
 
-    def _note_signing_ban(self) -> None:
+    def _record_signing_ban(self) -> None:
         if self._driver._context.foreign_signature_ms is not None:
             self._history.signing_bans[self._name] = None
 
-    def _note_lag(self) -> None:
-        if lag := lagging(self._driver):
+    def _record_lag(self) -> None:
+        if lag := describe_round_lag(self._driver):
             self._history.lags.append(f"{self._name} {lag}")
 
-    def _note_silence(self) -> None:
+    def _record_silence(self) -> None:
         """Record a violation if the node has failed to resend its consensus messages in
         two consecutive checks.
         """
         now_ms = self._history.now_ms()
         # A long gap between two checks means that the process was paused. Do not count
         # the pause as a failure to resend messages.
-        if now_ms - self._looked_ms > MAX_SILENCE_MS:
-            self._spoke_ms = now_ms
-        self._looked_ms = now_ms
-        spoke_ms = now_ms if self._spoke_ms is None else self._spoke_ms
-        is_silent = now_ms - spoke_ms > MAX_SILENCE_MS and must_retransmit(self._driver)
+        if now_ms - self._last_checked_ms > MAX_SILENCE_MS:
+            self._last_sent_ms = now_ms
+        self._last_checked_ms = now_ms
+        last_sent_ms = now_ms if self._last_sent_ms is None else self._last_sent_ms
+        is_silent = now_ms - last_sent_ms > MAX_SILENCE_MS and must_retransmit(
+            self._driver
+        )
         if is_silent and self._was_silent:
             self._history.lags.append(f"{self._name} does not retransmit its messages")
         self._was_silent = is_silent
 
 
-def _announced(record: bytes) -> bytes:
+def _strip_list_prefix(record: bytes) -> bytes:
     """Return an encoded SafetyRecord without its RLP list prefix."""
     return record[1 + max(0, record[0] - 0xF7) :]
 
 
-def _spelled(payload: Payload) -> bytes:
+def _record_prefix(payload: Payload) -> bytes:
     """Return the prefix by which `payload` can be found in the log of signed messages.
 
     The prefix is the RLP-encoded height, round, message type and digest.

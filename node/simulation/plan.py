@@ -21,28 +21,28 @@ from enum import StrEnum
 from itertools import combinations
 from random import Random
 
-from chandlery.node.simulation.machine.keys import FOLLOWERS, NAMES
+from chandlery.node.simulation.machine.keys import FOLLOWERS, HOST_NAMES
 
-SIZES = (1, 4, 4, 4, 4, 5, 6, 7, 7, 10)
-FAULTS_FROM_S, HEAL_S = 1.0, 16.0
+NETWORK_SIZES = (1, 4, 4, 4, 4, 5, 6, 7, 7, 10)
+FAULTS_FROM_S, HEAL_AT_S = 1.0, 16.0
 MAX_FAULTS = 9
-WIPED = 0.1
+WIPE_PROBABILITY = 0.1
 """The probability that more than f validators lose their safety logs at once. It
 applies only to simulations that have no other faulty validators.
 """
-CHANGED = 0.2
+SETTINGS_CHANGE_PROBABILITY = 0.2
 """The probability that the chain's settings change during a simulation."""
-WRONG_TIME = 0.1
+WRONG_TIME_PROBABILITY = 0.1
 """The probability that a simulation sets all clocks far ahead for a while."""
-ONLY_INCIDENT, SMALL_SIZES = 0.45, (4, 4, 7)
+ONLY_INCIDENT_PROBABILITY, SMALL_SIZES = 0.45, (4, 4, 7)
 """The probability that a small network has only the correlated faults of one incident.
 Many faults at once tend to mask each other.
 """
-WITHOUT_INCIDENT = 0.15
+NO_INCIDENT_PROBABILITY = 0.15
 """The probability that a simulation has only independent, temporary faults."""
 
 
-def liars_survived(count: int) -> int:
+def byzantine_tolerated(count: int) -> int:
     """Return f, the number of Byzantine validators that `count` validators tolerate.
 
     It is computed independently of the code under test.
@@ -50,31 +50,32 @@ def liars_survived(count: int) -> int:
     return (count - 1) // 3
 
 
-def quorum_of(count: int) -> int:
+def quorum_size(count: int) -> int:
     """Return the quorum size ceil(2n / 3), independently of the code under test."""
     return (2 * count + 2) // 3
 
 
-PARTIAL, MISSING = 0.2, 0.6
-"""PARTIAL is the probability that a simulated network is not fully connected. In such a
-network, MISSING is the probability that a non-essential link is absent.
+PARTIAL_MESH_PROBABILITY, MISSING_LINK_PROBABILITY = 0.2, 0.6
+"""PARTIAL_MESH_PROBABILITY is the probability that a simulated network is not fully
+connected. In such a network, MISSING_LINK_PROBABILITY is the probability that a
+non-essential link is absent.
 """
-MOVING = 0.12
+IP_CHANGE_PROBABILITY = 0.12
 """The probability that some hosts change their IP address during a simulation."""
 
 
-FAR, FARTHEST_MS = 0.2, 150
+WAN_PROBABILITY, MAX_WAN_DELAY_MS = 0.2, 150
 """FAR is the probability that a simulation has geographically distant hosts.
-FARTHEST_MS is the maximum one-way delay between them.
+MAX_WAN_DELAY_MS is the maximum one-way delay between them.
 """
-NEAR, NEAR_FROM_SEED = 0.3, 1_000
+LAN_PROBABILITY, LAN_FROM_SEED = 0.3, 1_000
 """NEAR is the probability that all hosts are on one local network. It applies only if
-the simulation has no distant hosts and its seed is at least NEAR_FROM_SEED. Lower seeds
+the simulation has no distant hosts and its seed is at least LAN_FROM_SEED. Lower seeds
 are excluded because tests and tutorials depend on their exact faults.
 """
 
 
-class Kind(StrEnum):
+class FaultKind(StrEnum):
     """The kinds of fault that a simulation can inject. Most are temporary."""
 
     KILL = "process killed"
@@ -122,11 +123,18 @@ class Kind(StrEnum):
     UNHEARD = "sends nothing"
 
 
-RESTORES = (Kind.RESTORE, Kind.LOST_BLOCKS, Kind.LOST_DISK)
+RESTORE_FAULTS = (FaultKind.RESTORE, FaultKind.LOST_BLOCKS, FaultKind.LOST_DISK)
 """The faults after which a validator must resume signing automatically."""
-IMPAIRMENTS = (
-    *(Kind.KILL, Kind.PAUSE, Kind.SPLIT, Kind.LINK, Kind.ONE_WAY, Kind.DEAF),
-    *(Kind.UNHEARD, Kind.FULL, Kind.SLOW_DISK, Kind.SLOW_EXECUTION),
+PERMANENT_FAULT_KINDS = (
+    *(
+        FaultKind.KILL,
+        FaultKind.PAUSE,
+        FaultKind.SPLIT,
+        FaultKind.LINK,
+        FaultKind.ONE_WAY,
+        FaultKind.DEAF,
+    ),
+    *(FaultKind.UNHEARD, FaultKind.FULL, FaultKind.SLOW_DISK, FaultKind.SLOW_EXECUTION),
 )
 """The faults that can be permanent. Each counts against the first of its hosts."""
 
@@ -151,7 +159,12 @@ class Lie(StrEnum):
     FALSE_SYNC = "forged blocks to sync"
 
 
-LIES = (*Lie, *(Lie.UNJUSTIFIED, Lie.FALSE_SYNC) * 3, Lie.EQUIVOCATE, Lie.DOUBLE_SIGN)
+BYZANTINE_BEHAVIOURS = (
+    *Lie,
+    *(Lie.UNJUSTIFIED, Lie.FALSE_SYNC) * 3,
+    Lie.EQUIVOCATE,
+    Lie.DOUBLE_SIGN,
+)
 """The list from which Byzantine behaviours are drawn at random. Behaviours with many
 variants are listed several times, so that they are drawn more often.
 """
@@ -163,7 +176,7 @@ class Fault:
 
     at_s: float
     until_s: float
-    kind: Kind
+    kind: FaultKind
     hosts: tuple[str, ...] = ()
     value: float = 0.0
     trigger: str = ""
@@ -177,11 +190,11 @@ class Fault:
         return self.until_s == math.inf
 
     def __str__(self) -> str:
-        where = f" {','.join(self.hosts)}" if self.hosts else ""
+        host_list = f" {','.join(self.hosts)}" if self.hosts else ""
         value = f" ({self.value:g})" if self.value else ""
         until = "the end" if self.is_permanent else f"{self.until_s:5.2f} s"
         trigger = f", at the next {self.trigger}" if self.trigger else ""
-        return f"{self.at_s:6.2f}-{until}  {self.kind}{where}{value}{trigger}"
+        return f"{self.at_s:6.2f}-{until}  {self.kind}{host_list}{value}{trigger}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,13 +218,13 @@ class Plan:
     pool_limit: int
     clients: int
     faults: tuple[Fault, ...]
-    heal_s: float = HEAL_S
+    heal_s: float = HEAL_AT_S
     founded_s: int = -10  # The genesis time, relative to the simulation's start.
 
     @property
     def validators(self) -> tuple[str, ...]:
         """The names of the initial validators."""
-        return tuple(NAMES[: self.size])
+        return tuple(HOST_NAMES[: self.size])
 
     @property
     def faulty(self) -> tuple[str, ...]:
@@ -220,56 +233,64 @@ class Plan:
         A validator is included if it is Byzantine, if its key runs on two hosts, or if
         its log of signed messages is replaced by an old copy.
         """
-        copied = self.hosts_with(Kind.OLD_LOG, Kind.CLONE)
+        copied = self.hosts_with_fault(FaultKind.OLD_LOG, FaultKind.CLONE)
         names = dict.fromkeys([*self.byzantine, *self.twins, *copied])
         return tuple(name for name in names if name not in FOLLOWERS)
 
     @property
     def byzantine(self) -> tuple[str, ...]:
         """The validators and followers that tamper with messages."""
-        liars = [name for name, _ in self.liars]
-        return tuple(dict.fromkeys([*liars, *self.hosts_with(Kind.FUZZ)]))
+        byzantine_names = [name for name, _ in self.liars]
+        return tuple(
+            dict.fromkeys([*byzantine_names, *self.hosts_with_fault(FaultKind.FUZZ)])
+        )
 
     @property
     def followers(self) -> tuple[str, ...]:
         """The hosts that never become validators, both honest and Byzantine."""
-        names = self.hosts_with(Kind.FOLLOWER, Kind.FUZZ)
+        names = self.hosts_with_fault(FaultKind.FOLLOWER, FaultKind.FUZZ)
         return tuple(name for name in names if name in FOLLOWERS)
 
     @property
-    def impaired(self) -> tuple[str, ...]:
+    def impaired_hosts(self) -> tuple[str, ...]:
         """The hosts with a permanent fault, which need not make progress."""
-        faults = [f for f in self.faults if f.is_permanent and f.kind in IMPAIRMENTS]
+        faults = [
+            f for f in self.faults if f.is_permanent and f.kind in PERMANENT_FAULT_KINDS
+        ]
         return tuple(dict.fromkeys(fault.hosts[0] for fault in faults))
 
-    def hosts_with(self, *kinds: Kind) -> tuple[str, ...]:
+    def hosts_with_fault(self, *kinds: FaultKind) -> tuple[str, ...]:
         """Return the first host of each fault of these kinds, without duplicates."""
         return tuple(dict.fromkeys(f.hosts[0] for f in self.faults if f.kind in kinds))
 
     @property
-    def wiped(self) -> tuple[str, ...]:
-        """The validators that lose their logs of signed messages in a `Kind.WIPE`
+    def wiped_validators(self) -> tuple[str, ...]:
+        """The validators that lose their logs of signed messages in a `FaultKind.WIPE`
         fault.
 
         That fault affects more than f validators at once. The affected nodes are
         allowed to exit with code 3.
         """
-        lost = [fault.hosts for fault in self.faults if fault.kind is Kind.WIPE]
+        lost = [fault.hosts for fault in self.faults if fault.kind is FaultKind.WIPE]
         return tuple(dict.fromkeys(name for names in lost for name in names))
 
     def with_faults(self, kept: tuple[int, ...]) -> "Plan":
         """Return a copy of the plan with only the faults whose indices are in `kept`.
 
-        The indices refer to the concatenation of the fields `liars`, `twins` and
-        `faults`.
+        The indices refer to the concatenation of the fields `byzantine_count`,
+        `twin_count` and `faults`.
         """
-        liars, twins = len(self.liars), len(self.twins)
+        byzantine_count, twin_count = len(self.liars), len(self.twins)
         return replace(
             self,
-            liars=tuple(self.liars[i] for i in range(liars) if i in kept),
-            twins=tuple(self.twins[i] for i in range(twins) if i + liars in kept),
+            liars=tuple(self.liars[i] for i in range(byzantine_count) if i in kept),
+            twins=tuple(
+                self.twins[i] for i in range(twin_count) if i + byzantine_count in kept
+            ),
             faults=tuple(
-                fault for i, fault in enumerate(self.faults, liars + twins) if i in kept
+                fault
+                for i, fault in enumerate(self.faults, byzantine_count + twin_count)
+                if i in kept
             ),
         )
 
@@ -277,29 +298,37 @@ class Plan:
         """Return one line of text per fault, in the index order that `with_faults`
         uses.
         """
-        liars = [f"liar {name}: {', '.join(lies)}" for name, lies in self.liars]
-        twins = [
+        byzantine_lines = [
+            f"liar {name}: {', '.join(lies)}" for name, lies in self.liars
+        ]
+        twin_lines = [
             f"twin {name}2: the key of {name} on a second host" for name in self.twins
         ]
-        return [*liars, *twins, *map(str, self.faults)]
+        return [*byzantine_lines, *twin_lines, *map(str, self.faults)]
 
 
-def plan_of(seed: int, size: int | None = None) -> Plan:
+def plan_from_seed(seed: int, size: int | None = None) -> Plan:
     """Return the plan for `seed`; `size` fixes the number of validators."""
     random = Random(f"{seed}/incident")
     style = random.random()
-    if style < ONLY_INCIDENT:
+    if style < ONLY_INCIDENT_PROBABILITY:
         small = random.choice(SMALL_SIZES)
         plan = base_plan(seed, size or small)
         plan = replace(plan, spare="", liars=(), twins=(), faults=(), clients=1)
     else:
         plan = base_plan(seed, size)
-    if style > 1 - WITHOUT_INCIDENT:
+    if style > 1 - NO_INCIDENT_PROBABILITY:
         return plan
     # The faults of an incident begin together, because independent faults would rarely
     # hit the same block.
-    at_s = round(random.uniform(FAULTS_FROM_S, HEAL_S - 4), 3)
-    for draw in (_fuzzers, _restores, _permanent_faults, _slow_hosts, _timed_crashes):
+    at_s = round(random.uniform(FAULTS_FROM_S, HEAL_AT_S - 4), 3)
+    for draw in (
+        _fuzzer_faults,
+        _restore_faults,
+        _permanent_faults,
+        _slow_hosts,
+        _timed_crashes,
+    ):
         plan = replace(plan, faults=(*plan.faults, *draw(plan, random, at_s)))
     return plan
 
@@ -307,82 +336,87 @@ def plan_of(seed: int, size: int | None = None) -> Plan:
 def base_plan(seed: int, size: int | None = None) -> Plan:
     """Return a seed's network with its independent, temporary faults."""
     random = Random(f"{seed}/plan")
-    drawn = random.choice(SIZES)
+    drawn = random.choice(NETWORK_SIZES)
     count = size or drawn
-    names = list(NAMES[:count])
-    budget = liars_survived(count)
+    names = list(HOST_NAMES[:count])
+    budget = byzantine_tolerated(count)
     bad = random.sample(names, random.randrange(budget + 1)) if budget else []
-    liars, twins, logs = _roles(bad, random)
+    byzantine, twins, logs = _assign_faulty_roles(bad, random)
     honest = [name for name in names if name not in bad]
-    spare = NAMES[count] if count >= 4 and random.random() < 0.4 else ""
+    spare = HOST_NAMES[count] if count >= 4 and random.random() < 0.4 else ""
     faults = [
-        _fault(random, names, honest) for _ in range(random.randrange(MAX_FAULTS))
+        _random_benign_fault(random, names, honest)
+        for _ in range(random.randrange(MAX_FAULTS))
     ]
-    if any(Lie.UNJUSTIFIED in lies for _, lies in liars) and random.random() < 0.7:
+    if any(Lie.UNJUSTIFIED in lies for _, lies in byzantine) and random.random() < 0.7:
         at_s = round(random.uniform(FAULTS_FROM_S, 8), 3)
         until_s = round(at_s + random.uniform(4, 8), 3)
-        faults.append(Fault(at_s, until_s, Kind.LOCKS, (), 0.3))
-    faults += [_dark(random, fault) for fault in faults if fault.kind is Kind.LOCKS][
-        random.randrange(3) :
-    ]
+        faults.append(Fault(at_s, until_s, FaultKind.LOCKS, (), 0.3))
+    faults += [
+        _full_outage(random, fault) for fault in faults if fault.kind is FaultKind.LOCKS
+    ][random.randrange(3) :]
     for name in logs:
         faults += _log_faults(random, name, names)
-    if not bad and random.random() < WIPED:
-        faults.append(_wipe(random, names))
-    faults += _wrong_time(seed, names)
+    if not bad and random.random() < WIPE_PROBABILITY:
+        faults.append(_wipe_fault(random, names))
+    faults += _clock_jump_fault(seed, names)
     if spare:
-        faults.append(Fault(random.uniform(1, 8), HEAL_S, Kind.JOIN, (spare,)))
+        faults.append(Fault(random.uniform(1, 8), HEAL_AT_S, FaultKind.JOIN, (spare,)))
         if random.random() < 0.5:
             left = random.choice(honest)
-            faults.append(Fault(random.uniform(8, 15), HEAL_S, Kind.LEAVE, (left,)))
+            faults.append(
+                Fault(random.uniform(8, 15), HEAL_AT_S, FaultKind.LEAVE, (left,))
+            )
     faults.sort(key=lambda fault: fault.at_s)
-    gone = [fault.hosts[0] for fault in faults if fault.kind is Kind.LEAVE]
+    leavers = [fault.hosts[0] for fault in faults if fault.kind is FaultKind.LEAVE]
     drifts = random.random() < 0.5
     rates = [1 + random.uniform(-0.02, 0.02) * drifts for _ in range(count + 1)]
-    settled = [name for name in honest if name not in gone]
-    unlinked = _missing_links(Random(f"{seed}/links"), names, bad, gone)
-    unlinked = _without_hermits(unlinked, logs, settled)
-    moves = () if unlinked else tuple(_moves(Random(f"{seed}/moves"), settled))
+    settled = [name for name in honest if name not in leavers]
+    unlinked = _missing_links(Random(f"{seed}/links"), names, bad, leavers)
+    unlinked = _reconnect_isolated(unlinked, logs, settled)
+    moves = (
+        () if unlinked else tuple(_address_changes(Random(f"{seed}/moves"), settled))
+    )
     return Plan(
         seed=seed,
         size=count,
         spare=spare,
-        liars=tuple(liars),
+        liars=tuple(byzantine),
         twins=tuple(twins),
         rates=tuple(round(rate, 4) for rate in rates),
         pool_limit=random.choice((12, 40, 2_000)),
         clients=random.randrange(1, 4),
         faults=(
-            *(*faults, *unlinked, *_changes(Random(f"{seed}/settings"))),
-            *(*moves, *_distances(seed, names)),
+            *(*faults, *unlinked, *_settings_changes(Random(f"{seed}/settings"))),
+            *(*moves, *_link_delays(seed, names)),
         ),
         founded_s=Random(f"{seed}/founding").choice([-10] * 18 + [3, 9]),
     )
 
 
 def _missing_links(
-    random: Random, names: list[str], bad: list[str], gone: list[str]
+    random: Random, names: list[str], bad: list[str], leavers: list[str]
 ) -> list[Fault]:
     """Randomly choose links that are absent for the whole simulation, if any.
 
     The honest validators always stay connected without relying on faulty ones.
     """
-    if random.random() >= PARTIAL:
+    if random.random() >= PARTIAL_MESH_PROBABILITY:
         return []
     honest = [name for name in random.sample(names, len(names)) if name not in bad]
     # Some validators will leave the validator set. Sort them last, so that the
     # remaining validators never depend on them to relay messages.
-    honest.sort(key=lambda name: name in gone)
+    honest.sort(key=lambda name: name in leavers)
     needed = {(random.choice(honest[:n]), honest[n]) for n in range(1, len(honest))}
     return [
-        Fault(0.0, HEAL_S, Kind.UNLINKED, (one, other))
+        Fault(0.0, HEAL_AT_S, FaultKind.UNLINKED, (one, other))
         for one, other in combinations(names, 2)
         if (one, other) not in needed and (other, one) not in needed
-        if random.random() < MISSING
+        if random.random() < MISSING_LINK_PROBABILITY
     ]
 
 
-def _without_hermits(
+def _reconnect_isolated(
     unlinked: list[Fault], logs: list[str], settled: list[str]
 ) -> list[Fault]:
     """Restore links where necessary, so that every damaged host can still sync.
@@ -398,46 +432,51 @@ def _without_hermits(
     return unlinked
 
 
-def _changes(random: Random) -> Iterator[Fault]:
-    """With probability CHANGED, yield one to three changes to the chain's settings."""
-    if random.random() < CHANGED:
+def _settings_changes(random: Random) -> Iterator[Fault]:
+    """With probability SETTINGS_CHANGE_PROBABILITY, yield one to three changes to the
+    chain's settings.
+    """
+    if random.random() < SETTINGS_CHANGE_PROBABILITY:
         for _ in range(random.randrange(1, 4)):
-            at_s = round(random.uniform(FAULTS_FROM_S, HEAL_S), 3)
-            yield Fault(at_s, HEAL_S, Kind.CHANGE, (), float(random.randrange(4)))
+            at_s = round(random.uniform(FAULTS_FROM_S, HEAL_AT_S), 3)
+            yield Fault(
+                at_s, HEAL_AT_S, FaultKind.CHANGE, (), float(random.randrange(4))
+            )
 
 
-def _moves(random: Random, names: list[str]) -> Iterator[Fault]:
-    """With probability MOVING, yield IP address changes for several hosts.
+def _address_changes(random: Random, names: list[str]) -> Iterator[Fault]:
+    """With probability IP_CHANGE_PROBABILITY, yield IP address changes for several
+    hosts.
 
     At least two hosts keep their address, so that the others can find each other
     through them.
     """
-    if random.random() >= MOVING or len(names) < 4:
+    if random.random() >= IP_CHANGE_PROBABILITY or len(names) < 4:
         return
     for name in random.sample(names, random.randrange(2, len(names) - 1)):
         at_s = round(random.choice((4.0, random.uniform(FAULTS_FROM_S, 15))), 3)
-        yield Fault(at_s, at_s, Kind.MOVE, (name,))
+        yield Fault(at_s, at_s, FaultKind.MOVE, (name,))
 
 
-def _distances(seed: int, names: list[str]) -> Iterator[Fault]:
+def _link_delays(seed: int, names: list[str]) -> Iterator[Fault]:
     """Randomly yield link delays that model the hosts' geography.
 
     The hosts are spread over up to three sites along a line, or share a local network,
     or keep the default delays.
     """
     random = Random(f"{seed}/places")
-    if random.random() >= FAR:
-        if seed >= NEAR_FROM_SEED and random.random() < NEAR:
-            yield Fault(0.0, HEAL_S, Kind.NEAR)
+    if random.random() >= WAN_PROBABILITY:
+        if seed >= LAN_FROM_SEED and random.random() < LAN_PROBABILITY:
+            yield Fault(0.0, HEAL_AT_S, FaultKind.NEAR)
         return
-    places_ms = [0, FARTHEST_MS, random.randrange(FARTHEST_MS)]
-    stands_ms = {name: random.choice(places_ms) for name in names}
+    sites_ms = [0, MAX_WAN_DELAY_MS, random.randrange(MAX_WAN_DELAY_MS)]
+    positions_ms = {name: random.choice(sites_ms) for name in names}
     for one, other in combinations(names, 2):
-        if way_ms := abs(stands_ms[one] - stands_ms[other]):
-            yield Fault(0.0, HEAL_S, Kind.FAR, (one, other), float(way_ms))
+        if one_way_ms := abs(positions_ms[one] - positions_ms[other]):
+            yield Fault(0.0, HEAL_AT_S, FaultKind.FAR, (one, other), float(one_way_ms))
 
 
-def _roles(
+def _assign_faulty_roles(
     bad: list[str], random: Random
 ) -> tuple[list[tuple[str, tuple[Lie, ...]]], list[str], list[str]]:
     """Randomly divide the faulty validators into three groups.
@@ -445,17 +484,21 @@ def _roles(
     The first group is Byzantine. In the second group, each key also runs on a second
     host. In the third group, the log of signed messages is lost or replaced.
     """
-    liars, twins, logs = list[tuple[str, tuple[Lie, ...]]](), list[str](), list[str]()
+    byzantine, twins, logs = (
+        list[tuple[str, tuple[Lie, ...]]](),
+        list[str](),
+        list[str](),
+    )
     for name in bad:
         role = random.random()
         if role < 0.6:
-            lies = random.sample(LIES, random.randrange(1, 6))
-            liars.append((name, tuple(dict.fromkeys(lies))))
+            behaviours = random.sample(BYZANTINE_BEHAVIOURS, random.randrange(1, 6))
+            byzantine.append((name, tuple(dict.fromkeys(behaviours))))
         elif role < 0.7:
             twins.append(name)
         else:
             logs.append(name)
-    return liars, twins, logs
+    return byzantine, twins, logs
 
 
 def _log_faults(random: Random, name: str, names: list[str]) -> list[Fault]:
@@ -463,179 +506,218 @@ def _log_faults(random: Random, name: str, names: list[str]) -> list[Fault]:
 
     It is sometimes followed by a `chandlery recover` on that host.
     """
-    kind = random.choice((Kind.LOST_LOG, Kind.FOREIGN_LOG, Kind.OLD_LOG, Kind.CLONE))
+    kind = random.choice(
+        (FaultKind.LOST_LOG, FaultKind.FOREIGN_LOG, FaultKind.OLD_LOG, FaultKind.CLONE)
+    )
     at_s = round(random.uniform(2, 12), 3)
     until_s = at_s + round(random.uniform(0.1, 2), 3)
     hosts: tuple[str, ...] = (name,)
-    if kind is Kind.FOREIGN_LOG:
+    if kind is FaultKind.FOREIGN_LOG:
         hosts = (name, random.choice([other for other in names if other != name]))
     faults = [Fault(at_s, until_s, kind, hosts)]
-    if kind in (Kind.LOST_LOG, Kind.FOREIGN_LOG) and random.random() < 0.7:
-        at_s = round(random.uniform(until_s + 0.1, HEAL_S - 1), 3)
-        faults.append(Fault(at_s, at_s + 0.3, Kind.RECOVER, (name,)))
+    if kind in (FaultKind.LOST_LOG, FaultKind.FOREIGN_LOG) and random.random() < 0.7:
+        at_s = round(random.uniform(until_s + 0.1, HEAL_AT_S - 1), 3)
+        faults.append(Fault(at_s, at_s + 0.3, FaultKind.RECOVER, (name,)))
     return faults
 
 
-def _dark(random: Random, locks: Fault) -> Fault:
+def _full_outage(random: Random, locks: Fault) -> Fault:
     """Return a power cut of all hosts, at a random time during the fault `locks`.
 
     The fault `locks` drops COMMIT messages, so a block may be prepared but not final.
     After the power cut, such a block exists only on the hosts' disks.
     """
     at_s = round(random.uniform(locks.at_s, locks.until_s), 3)
-    return Fault(at_s, at_s + round(random.uniform(0.1, 1), 3), Kind.BLACKOUT)
+    return Fault(at_s, at_s + round(random.uniform(0.1, 1), 3), FaultKind.BLACKOUT)
 
 
-def _wrong_time(seed: int, names: list[str]) -> list[Fault]:
-    """With probability WRONG_TIME, return a fault that sets all clocks ahead."""
+def _clock_jump_fault(seed: int, names: list[str]) -> list[Fault]:
+    """With probability WRONG_TIME_PROBABILITY, return a fault that sets all clocks
+    ahead.
+    """
     random = Random(f"{seed}/time")
-    if random.random() >= WRONG_TIME:
+    if random.random() >= WRONG_TIME_PROBABILITY:
         return []
     at_s = round(random.uniform(FAULTS_FROM_S, 8), 3)
     until_s = round(at_s + random.uniform(1, 6), 3)
     ahead_s = float(random.choice((60, 3_600, 86_400)))
-    return [Fault(at_s, until_s, Kind.JUMP, tuple(names), ahead_s)]
+    return [Fault(at_s, until_s, FaultKind.JUMP, tuple(names), ahead_s)]
 
 
-def _wipe(random: Random, names: list[str]) -> Fault:
-    lost = random.randrange(liars_survived(len(names)) + 1, len(names) + 1)
+def _wipe_fault(random: Random, names: list[str]) -> Fault:
+    lost = random.randrange(byzantine_tolerated(len(names)) + 1, len(names) + 1)
     at_s = round(random.uniform(2, 12), 3)
     until_s = at_s + round(random.uniform(0.1, 2), 3)
-    return Fault(at_s, until_s, Kind.WIPE, tuple(sorted(random.sample(names, lost))))
+    return Fault(
+        at_s, until_s, FaultKind.WIPE, tuple(sorted(random.sample(names, lost)))
+    )
 
 
-MUTED = (0, 1, 2, 2, 2, 3)
+DROPPABLE_CODES = (0, 1, 2, 2, 2, 3)
 """The codes of the consensus message types that a fault may drop.
 
 COMMIT (2) is listed three times so that it is chosen more often. Losing COMMITs leaves
 blocks prepared but not final, which is an important case to test.
 """
-POINT = (
-    Kind.KILL,
-    Kind.POWER,
-    Kind.PAUSE,
-    Kind.WRITE,
-    Kind.FULL,
-    Kind.SYNC,
-    Kind.JUMP,
+SINGLE_HOST_KINDS = (
+    FaultKind.KILL,
+    FaultKind.POWER,
+    FaultKind.PAUSE,
+    FaultKind.WRITE,
+    FaultKind.FULL,
+    FaultKind.SYNC,
+    FaultKind.JUMP,
 )
 
 
-def _fault(random: Random, names: list[str], honest: list[str]) -> Fault:
+def _random_benign_fault(random: Random, names: list[str], honest: list[str]) -> Fault:
     """Return a random benign fault, such as a crash, a partition or message loss.
 
     Such faults do not count toward the limit of f faulty validators.
     """
-    kind = random.choice((*_BENIGN, Kind.MUTE, Kind.LOCKS))
-    at_s = random.uniform(FAULTS_FROM_S, HEAL_S - 2)
-    until_s = min(HEAL_S, at_s + random.choice((0.2, 1.0, 3.0, 8.0)) * random.random())
+    kind = random.choice((*_BENIGN_KINDS, FaultKind.MUTE, FaultKind.LOCKS))
+    at_s = random.uniform(FAULTS_FROM_S, HEAL_AT_S - 2)
+    until_s = min(
+        HEAL_AT_S, at_s + random.choice((0.2, 1.0, 3.0, 8.0)) * random.random()
+    )
     hosts, value = tuple[str, ...](), 0.0
-    if kind in POINT:
+    if kind in SINGLE_HOST_KINDS:
         hosts = (random.choice(honest),)
-    if kind is Kind.WRITE:
+    if kind is FaultKind.WRITE:
         value = random.randrange(1, 12) + random.choice((0.0, 0.25, 0.5))
-    elif kind is Kind.JUMP:
+    elif kind is FaultKind.JUMP:
         value = float(random.choice((-3600, -60, -5, 5, 14, 60, 3600)))
         # This jump exceeds the allowed clock drift, so apply it to only one host. The
         # other hosts must still form a quorum that accepts block timestamps. A jump of
-        # all clocks together is a separate fault (see `_wrong_time`).
+        # all clocks together is a separate fault (see `_clock_jump_fault`).
         if value > 14:
             hosts, value = (honest[0],), value if len(names) >= 4 else 14.0
-    elif kind is Kind.LOCKS:
-        until_s = min(HEAL_S, at_s + random.uniform(4, 12))
+    elif kind is FaultKind.LOCKS:
+        until_s = min(HEAL_AT_S, at_s + random.uniform(4, 12))
         value = random.choice((0.3, 0.45))
-    elif kind is Kind.MUTE:
-        value = float(random.choice(MUTED))
-    elif kind is Kind.SYNC:
+    elif kind is FaultKind.MUTE:
+        value = float(random.choice(DROPPABLE_CODES))
+    elif kind is FaultKind.SYNC:
         value = 1.0
-    elif kind is Kind.SPLIT:
+    elif kind is FaultKind.SPLIT:
         hosts = tuple(sorted(random.sample(names, random.randrange(len(names)))))
-    elif kind in (Kind.ONE_WAY, Kind.LINK):
+    elif kind in (FaultKind.ONE_WAY, FaultKind.LINK):
         hosts = tuple(random.sample(names, 2)) if len(names) > 1 else ()
-    elif kind in (Kind.LOSS, Kind.REPEAT):
+    elif kind in (FaultKind.LOSS, FaultKind.REPEAT):
         value = round(random.choice((0.02, 0.1, 0.3)), 3)
-    elif kind is Kind.SLOW:
+    elif kind is FaultKind.SLOW:
         value = float(random.choice((100, 400, 1500)))
-    elif kind is Kind.BURST:
+    elif kind is FaultKind.BURST:
         value = float(random.choice((10, 30, 60)))
     return Fault(round(at_s, 3), round(until_s, 3), kind, hosts, value)
 
 
-_BENIGN = (
-    *(Kind.KILL, Kind.POWER, Kind.PAUSE, Kind.BLACKOUT, Kind.WRITE, Kind.SPLIT),
-    *(Kind.ONE_WAY, Kind.LINK, Kind.LOSS, Kind.MUTE, Kind.LOCKS, Kind.REPEAT),
-    *(Kind.SHUFFLE, Kind.SLOW, Kind.FULL, Kind.SYNC, Kind.JUMP, Kind.BURST),
+_BENIGN_KINDS = (
+    *(
+        FaultKind.KILL,
+        FaultKind.POWER,
+        FaultKind.PAUSE,
+        FaultKind.BLACKOUT,
+        FaultKind.WRITE,
+        FaultKind.SPLIT,
+    ),
+    *(
+        FaultKind.ONE_WAY,
+        FaultKind.LINK,
+        FaultKind.LOSS,
+        FaultKind.MUTE,
+        FaultKind.LOCKS,
+        FaultKind.REPEAT,
+    ),
+    *(
+        FaultKind.SHUFFLE,
+        FaultKind.SLOW,
+        FaultKind.FULL,
+        FaultKind.SYNC,
+        FaultKind.JUMP,
+        FaultKind.BURST,
+    ),
 )
 TRIGGERS = ("PROPOSAL", "PREPARE", "COMMIT", "COMMIT", "COMMIT", "ROUND_CHANGE")
-SLOW_S = {Kind.SLOW_DISK: (0.05, 0.5, 2.0), Kind.SLOW_EXECUTION: (1.0, 4.5, 6.0)}
+SLOWDOWN_DURATIONS_S = {
+    FaultKind.SLOW_DISK: (0.05, 0.5, 2.0),
+    FaultKind.SLOW_EXECUTION: (1.0, 4.5, 6.0),
+}
 """The possible durations of a slow write and of a slow block. A simulated validator
 allows four seconds for executing a proposed block.
 """
 
 
-def _reliable(plan: Plan) -> list[str]:
+def _reliable_validators(plan: Plan) -> list[str]:
     """Return the validators that are certain to vote after the temporary faults."""
-    lost = plan.hosts_with(Kind.LOST_LOG, Kind.FOREIGN_LOG, *RESTORES)
-    others = (*plan.faulty, *plan.wiped, *plan.impaired, *lost)
+    lost = plan.hosts_with_fault(
+        FaultKind.LOST_LOG, FaultKind.FOREIGN_LOG, *RESTORE_FAULTS
+    )
+    others = (*plan.faulty, *plan.wiped_validators, *plan.impaired_hosts, *lost)
     return [name for name in plan.validators if name not in others]
 
 
-def _expendable(plan: Plan, needed: int) -> list[str]:
+def _expendable_validators(plan: Plan, needed: int) -> list[str]:
     """Return the validators of which one more may fail if `needed` must remain."""
-    reliable, leaving = _reliable(plan), plan.hosts_with(Kind.LEAVE)
+    reliable, leaving = (
+        _reliable_validators(plan),
+        plan.hosts_with_fault(FaultKind.LEAVE),
+    )
     # In these plans, the validators depend on each other to stay connected or to be
     # recovered.
-    kinds = (Kind.UNLINKED, Kind.MOVE, Kind.RESTORE_ALL)
+    kinds = (FaultKind.UNLINKED, FaultKind.MOVE, FaultKind.RESTORE_ALL)
     if len(reliable) <= needed or any(fault.kind in kinds for fault in plan.faults):
         return []
     return [name for name in reliable if name not in leaving]
 
 
-def _fuzzers(plan: Plan, random: Random, _: float) -> Iterator[Fault]:
+def _fuzzer_faults(plan: Plan, random: Random, _: float) -> Iterator[Fault]:
     """Yield the Byzantine nodes that mutate messages, and sometimes a follower."""
     names = [name for name, _ in plan.liars if random.random() < 0.5]
-    free = _expendable(plan, plan.size - liars_survived(plan.size))
+    free = _expendable_validators(plan, plan.size - byzantine_tolerated(plan.size))
     if free and not names and random.random() < 0.6:
         names.append(random.choice(free))
     # A recovery of all validators needs the cooperation of every node that has blocks.
-    if not (plan.wiped or plan.hosts_with(Kind.MOVE)):
+    if not (plan.wiped_validators or plan.hosts_with_fault(FaultKind.MOVE)):
         if random.random() < 0.35:
             names.append(FOLLOWERS[0])
         if random.random() < 0.15:
-            yield Fault(0.0, math.inf, Kind.FOLLOWER, FOLLOWERS[1:])
+            yield Fault(0.0, math.inf, FaultKind.FOLLOWER, FOLLOWERS[1:])
     for name in names:
-        yield Fault(0.0, math.inf, Kind.FUZZ, (name,))
+        yield Fault(0.0, math.inf, FaultKind.FUZZ, (name,))
         if random.random() < 0.7:
-            yield Fault(0.0, math.inf, Kind.RUSH, (name,))
+            yield Fault(0.0, math.inf, FaultKind.RUSH, (name,))
     # A careful attacker stays below the penalty limit, so no property may rely on bans.
     if (names or plan.liars) and random.random() < 0.7:
-        yield Fault(0.0, math.inf, Kind.UNBANNABLE)
+        yield Fault(0.0, math.inf, FaultKind.UNBANNABLE)
 
 
-def _restores(plan: Plan, random: Random, at_s: float) -> Iterator[Fault]:
+def _restore_faults(plan: Plan, random: Random, at_s: float) -> Iterator[Fault]:
     """Sometimes yield a restore of one validator or of the whole network.
 
     The fault's value is the share of the chain that the snapshot holds.
     """
-    free = _expendable(plan, plan.size - liars_survived(plan.size))
+    free = _expendable_validators(plan, plan.size - byzantine_tolerated(plan.size))
     share, trigger = random.choice((0.5, 1.0)), random.choice(TRIGGERS)
-    is_intact = len(_reliable(plan)) == plan.size and not plan.byzantine
+    is_intact = len(_reliable_validators(plan)) == plan.size and not plan.byzantine
     if free and random.random() < (0.7 if plan.faulty else 0.2):
-        kind = random.choice((Kind.RESTORE, *RESTORES))
-        share *= kind is Kind.RESTORE
+        kind = random.choice((FaultKind.RESTORE, *RESTORE_FAULTS))
+        share *= kind is FaultKind.RESTORE
         yield Fault(at_s, at_s + 0.5, kind, (random.choice(free),), share, trigger)
     elif is_intact and random.random() < 0.2:
-        yield Fault(at_s, at_s + 0.5, Kind.RESTORE_ALL, (), share, trigger)
+        yield Fault(at_s, at_s + 0.5, FaultKind.RESTORE_ALL, (), share, trigger)
 
 
 def _permanent_faults(plan: Plan, random: Random, at_s: float) -> Iterator[Fault]:
     """Yield faults that never end, for validators that a quorum does not need."""
-    while (free := _expendable(plan, quorum_of(plan.size))) and random.random() < 0.9:
-        kind = random.choice((Kind.KILL, random.choice(IMPAIRMENTS)))
+    while (
+        free := _expendable_validators(plan, quorum_size(plan.size))
+    ) and random.random() < 0.9:
+        kind = random.choice((FaultKind.KILL, random.choice(PERMANENT_FAULT_KINDS)))
         hosts: tuple[str, ...] = (random.choice(free),)
-        if kind in (Kind.LINK, Kind.ONE_WAY):
+        if kind in (FaultKind.LINK, FaultKind.ONE_WAY):
             hosts += (random.choice([n for n in plan.validators if n not in hosts]),)
-        value = random.choice(SLOW_S.get(kind, (0.0,)))
+        value = random.choice(SLOWDOWN_DURATIONS_S.get(kind, (0.0,)))
         fault = Fault(at_s, math.inf, kind, hosts, value, random.choice(TRIGGERS))
         plan = replace(plan, faults=(*plan.faults, fault))
         yield fault
@@ -643,9 +725,9 @@ def _permanent_faults(plan: Plan, random: Random, at_s: float) -> Iterator[Fault
 
 def _slow_hosts(plan: Plan, random: Random, at_s: float) -> Iterator[Fault]:
     """Sometimes yield a slow disk and slow execution."""
-    for kind, durations_s in SLOW_S.items():
-        if random.random() < (0.8 if plan.impaired else 0.25):
-            name = random.choice(_reliable(plan) or plan.validators)
+    for kind, durations_s in SLOWDOWN_DURATIONS_S.items():
+        if random.random() < (0.8 if plan.impaired_hosts else 0.25):
+            name = random.choice(_reliable_validators(plan) or plan.validators)
             until_s = round(at_s + random.uniform(1, 4), 3)
             yield Fault(at_s, until_s, kind, (name,), random.choice(durations_s))
 
@@ -653,7 +735,7 @@ def _slow_hosts(plan: Plan, random: Random, at_s: float) -> Iterator[Fault]:
 def _timed_crashes(plan: Plan, random: Random, _: float) -> Iterator[Fault]:
     """Yield short power cuts that strike between two steps of a consensus round."""
     for _ in range(random.choice((0, 0, 1, 3, 4))):
-        at_s = round(random.uniform(FAULTS_FROM_S, HEAL_S - 1), 3)
+        at_s = round(random.uniform(FAULTS_FROM_S, HEAL_AT_S - 1), 3)
         hosts = random.choice(((), (), (random.choice(plan.validators),)))
-        kind = Kind.POWER if hosts else Kind.BLACKOUT
+        kind = FaultKind.POWER if hosts else FaultKind.BLACKOUT
         yield Fault(at_s, at_s + 0.2, kind, hosts, trigger=random.choice(TRIGGERS))

@@ -11,16 +11,16 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from chandlery.node.app.restarts import sign_again
+from chandlery.node.app.restarts import resume_signing
 from chandlery.node.app.restore import ChainVerifier, StagedSnapshot
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.primitives.types import Address
 from chandlery.node.simulation.machine.disk import Disk, SimulatedBlockStore
-from chandlery.node.simulation.machine.keys import SimulatedVerifier, name_of
+from chandlery.node.simulation.machine.keys import SimulatedVerifier, host_name
 from chandlery.node.storage.block_store import IDENTITY_BYTES, SqliteBlockStore
 from chandlery.node.storage.directory import (
-    RETURNING,
+    LOST_LOG_MARKER,
     VERSION,
     StateDirectory,
     staging_folder,
@@ -28,19 +28,19 @@ from chandlery.node.storage.directory import (
 from chandlery.node.storage.log_recovery import (
     DISTRUSTED_LOG,
     SAFETY_LOG,
-    NodeFacts,
+    NodeRecoveryInfo,
     plan_recovery,
     read_votes,
     surviving_votes,
 )
-from chandlery.node.storage.safety_log import Binding
+from chandlery.node.storage.safety_log import SafetyLogBinding
 from chandlery.node.storage.snapshot_file import BlockRecord, Manifest
 
-FILES = (SAFETY_LOG, DISTRUSTED_LOG, RETURNING)
+FILES = (SAFETY_LOG, DISTRUSTED_LOG, LOST_LOG_MARKER)
 
 
 @dataclass(frozen=True, slots=True)
-class Repairs:
+class RepairCommands:
     """The operator's commands for the host with this disk and block store."""
 
     genesis: Genesis
@@ -48,36 +48,48 @@ class Repairs:
     disk: Disk
     store: SimulatedBlockStore
 
-    def facts(self) -> NodeFacts:
+    def recovery_info(self) -> NodeRecoveryInfo:
         """Return what `chandlery recover` finds in this host's directory."""
-        own, store = self.validator, self.store
-        votes = read_votes(Path(SAFETY_LOG), self.genesis.digest, own, self.disk)
-        return NodeFacts(name_of(own), own, len(store.finals), votes, store.prepared)
+        own_address, store = self.validator, self.store
+        votes = read_votes(
+            Path(SAFETY_LOG), self.genesis.digest, own_address, self.disk
+        )
+        return NodeRecoveryInfo(
+            host_name(own_address),
+            own_address,
+            len(store.final_blocks),
+            votes,
+            store.prepared_digests,
+        )
 
-    def recover(self, above: int | None, network: Sequence[NodeFacts] = ()) -> int:
+    def recover(
+        self, above: int | None, network: Sequence[NodeRecoveryInfo] = ()
+    ) -> int:
         """Run `chandlery recover`, which also sees the directories in `network`.
 
         Return the height above which the node signs. Raises RecoveryRefused.
         """
-        binding = Binding(self.store.identity, self.validator, self.genesis.digest)
-        finals = self.store.finals
+        binding = SafetyLogBinding(
+            self.store.identity, self.validator, self.genesis.digest
+        )
+        finals = self.store.final_blocks
         validators = finals[-1].validators if finals else self.genesis.validators
         others = [other for other in network if other.address != self.validator]
-        with self._directory() as path, closing(StateDirectory.open(path)) as opened:
-            node = replace(self.facts(), votes=surviving_votes(path, binding))
+        with self._directory() as path, closing(StateDirectory.open(path)) as state_dir:
+            node = replace(self.recovery_info(), votes=surviving_votes(path, binding))
             state = plan_recovery(node, validators.addresses, above, others)
-            opened.replace_safety_log(binding, state, "old")
+            state_dir.replace_safety_log(binding, state, "old")
         return state.sign_above
 
     def recover_blocks(self) -> None:
         """Run `chandlery recover --blocks`."""
-        with self._directory() as path, closing(StateDirectory.open(path)) as opened:
-            opened.begin_again(self.genesis.digest, self.validator)
+        with self._directory() as path, closing(StateDirectory.open(path)) as state_dir:
+            state_dir.reset_block_store(self.genesis.digest, self.validator)
 
-    def sign_again(self, above: int) -> None:
+    def resume_signing(self, above: int) -> None:
         """Create the safety log with which a restored validator restarts itself."""
         with self._directory() as path:
-            sign_again(path, self.genesis, self.validator, above)
+            resume_signing(path, self.genesis, self.validator, above)
 
     def restore(self, snapshot: Sequence[FinalBlock]) -> None:
         """Run `chandlery restore` with a snapshot of these blocks. A chain without
@@ -86,15 +98,17 @@ class Repairs:
         if not snapshot:
             with (
                 self._directory() as path,
-                closing(StateDirectory.open(path)) as opened,
+                closing(StateDirectory.open(path)) as state_dir,
             ):
-                opened.distrust_safety_log()
+                state_dir.distrust_safety_log()
             return
         genesis = self.genesis
         verifier = ChainVerifier(genesis, SimulatedVerifier())
         with self._directory(snapshot) as path, staging_folder(path) as folder:
             with self._new_store(folder, bytes(IDENTITY_BYTES)) as store:
-                store.append_verified(verifier.verify(_record(f)) for f in snapshot)
+                store.append_verified(
+                    verifier.verify(_to_block_record(f)) for f in snapshot
+                )
             head = verifier.head
             manifest = Manifest(genesis.digest, head.number, head.digest)
             staged = StagedSnapshot(manifest, path, folder, genesis, verifier)
@@ -109,11 +123,13 @@ class Repairs:
             with self._new_store(path, self.store.identity) as store:
                 self.store.save_to(store)
             for name in FILES:
-                if content := self.disk.cached(name):
+                if content := self.disk.cached_content(name):
                     (path / name).write_bytes(content)
             yield path
             for file in (path / name for name in FILES):
-                self.disk.place(file.name, file.read_bytes() if file.exists() else None)
+                self.disk.overwrite(
+                    file.name, file.read_bytes() if file.exists() else None
+                )
             with closing(SqliteBlockStore(path / "blocks")) as store:
                 self.store.load_from(store, snapshot)
 
@@ -122,6 +138,6 @@ class Repairs:
         return closing(SqliteBlockStore(path / "blocks"))
 
 
-def _record(final: FinalBlock) -> BlockRecord:
+def _to_block_record(final: FinalBlock) -> BlockRecord:
     validators = b"".join(final.validators.addresses)
     return BlockRecord(final.encoded, final.certificate, final.receipts, validators)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TextIO
 
-from chandlery.node.simulation.checkers.verdict import Verdict, verdict_of
+from chandlery.node.simulation.checkers.verdict import Verdict, run_checkers
 from chandlery.node.simulation.machine.virtual_time import Deadlock, VirtualLoop
 from chandlery.node.simulation.plan import Plan
 from chandlery.node.simulation.world import Record, World
@@ -44,9 +44,9 @@ def simulate_with(
     plan: Plan, prepare: Callable[[World], None], record: Record | None = None
 ) -> Outcome:
     """Run like `simulate`, but first call `prepare` with the simulated network."""
-    # `uncollected` runs the garbage collector when this `with` statement ends. Keep no
+    # `gc_disabled` runs the garbage collector when this `with` statement ends. Keep no
     # reference to the simulated network here, so that the network can be freed.
-    with quiet_logs(), uncollected():
+    with quiet_logs(), gc_disabled():
         return _outcome(plan, prepare, record)
 
 
@@ -65,9 +65,9 @@ def _outcome(
         history = world.history
         digest, lines = history.digest, tuple(history.lines)
         simulated_s = loop.time()
-        verdict = verdict_of(world)
+        verdict = run_checkers(world)
     finally:
-        _end(loop)
+        _close_loop(loop)
     resumed = [history.resumed_ms.get(h.name, 0) for h in world.healthy]
     return Outcome(
         plan=plan,
@@ -79,11 +79,11 @@ def _outcome(
         height=max((f.block.header.number for f in history.finals), default=0),
         acknowledged=len(history.acknowledged),
         recovery_s=max(0, max(resumed, default=0) - history.healed_ms) / 1000,
-        disk_writes={name: host.disk.writes for name, host in world.hosts.items()},
+        disk_writes={name: host.disk.write_count for name, host in world.hosts.items()},
     )
 
 
-def _end(loop: VirtualLoop) -> None:
+def _close_loop(loop: VirtualLoop) -> None:
     """Cancel the remaining tasks and close the loop."""
     tasks = asyncio.all_tasks(loop)
     loop.resume_all()
@@ -95,7 +95,7 @@ def _end(loop: VirtualLoop) -> None:
 
 
 @contextlib.contextmanager
-def uncollected() -> Iterator[None]:
+def gc_disabled() -> Iterator[None]:
     """Disable garbage collection during a simulation, and collect once at the end.
 
     Automatic collection would take a tenth of the run time and free little. The final
@@ -124,26 +124,28 @@ def quiet_logs() -> Iterator[None]:
         logger.setLevel(level)
 
 
-def fails(plan: Plan) -> bool:
+def is_failing_plan(plan: Plan) -> bool:
     """Simulate the faults in `plan`, and return whether any property is violated."""
     return not simulate(plan).verdict.is_clean
 
 
-def shrink(plan: Plan, is_failing: Callable[[Plan], bool] = fails) -> tuple[int, ...]:
+def shrink(
+    plan: Plan, is_failing: Callable[[Plan], bool] = is_failing_plan
+) -> tuple[int, ...]:
     """Find a minimal set of faults that still makes the simulation of `plan` fail.
 
     Return the indices of those faults. Faults are removed one at a time for as long as
     the failure remains.
     """
-    kept = tuple(range(len(plan.lines())))
+    kept_indexes = tuple(range(len(plan.lines())))
     progress = True
     while progress:
         progress = False
-        for position in kept:
-            fewer = tuple(at for at in kept if at != position)
-            if is_failing(plan.with_faults(fewer)):
-                kept, progress = fewer, True
-    return kept
+        for position in kept_indexes:
+            candidate = tuple(at for at in kept_indexes if at != position)
+            if is_failing(plan.with_faults(candidate)):
+                kept_indexes, progress = candidate, True
+    return kept_indexes
 
 
 class TraceWriter:

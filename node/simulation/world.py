@@ -24,55 +24,61 @@ from chandlery.node.chain.genesis import (
 from chandlery.node.chain.validators import MessageCode, SigningDomain
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import StorageFailed, WireMessage
-from chandlery.node.simulation.clients import Client, account_of, burst
-from chandlery.node.simulation.history import CONSENSUS, History
+from chandlery.node.simulation.clients import Client, client_account, submit_burst
+from chandlery.node.simulation.history import CONSENSUS_TYPES, History
 from chandlery.node.simulation.host import Host, SharedEnvironment
-from chandlery.node.simulation.machine.disk import Moment
-from chandlery.node.simulation.machine.keys import address_of
+from chandlery.node.simulation.machine.disk import PowerCutTiming
+from chandlery.node.simulation.machine.keys import host_address
 from chandlery.node.simulation.machine.ledger import (
     CHANGE,
     JOIN,
     LEAVE,
-    Executions,
-    Processor,
-    argument_of,
+    ExecutionCache,
+    ExecutionTimeModel,
+    settings_argument,
 )
-from chandlery.node.simulation.machine.network import Addresses, Wire
-from chandlery.node.simulation.machine.virtual_time import START_S, VirtualLoop
+from chandlery.node.simulation.machine.network import AddressModel, SimulatedNetwork
+from chandlery.node.simulation.machine.virtual_time import START_TIME_S, VirtualLoop
 from chandlery.node.simulation.plan import (
-    RESTORES,
-    SLOW_S,
+    RESTORE_FAULTS,
+    SLOWDOWN_DURATIONS_S,
     Fault,
-    Kind,
+    FaultKind,
     Plan,
-    liars_survived,
+    byzantine_tolerated,
 )
-from chandlery.node.storage.log_recovery import NodeFacts
+from chandlery.node.storage.log_recovery import NodeRecoveryInfo
 
 CHAIN_ID = 7_001
-OPERATOR, BURSTER, FIRST_CLIENT = 0, 1, 2
-SHOPPING_AFTER_HEALING_S = 2.0
-SLACK_S = 6.0
+OPERATOR_ACCOUNT, BURST_ACCOUNT, FIRST_CLIENT_ACCOUNT = 0, 1, 2
+LOAD_AFTER_HEALING_S = 2.0
+RECOVERY_SLACK_S = 6.0
 """Seconds added to the deadline by which the network must recover after the faults end.
 They allow for reconnects, sync timeouts and clock drift.
 """
-RETURN_S = 30.0
+RESTORE_DEADLINE_S = 30.0
 """Seconds that a restored validator gets to poll its peers, to give up on false heights
 and to wait for the blocks that it must not sign.
 """
-MUTED_LOSS = 0.9
+MESSAGE_TYPE_LOSS_RATE = 0.9
 TICK_S = 1.0
 LOG_COPIES = 4
-LASTING = (
-    *(Kind.JOIN, Kind.LEAVE, Kind.BURST, Kind.CLONE, Kind.UNLINKED),
-    *(Kind.CHANGE, Kind.MOVE, Kind.FAR, Kind.NEAR),
+IRREVERSIBLE_KINDS = (
+    *(
+        FaultKind.JOIN,
+        FaultKind.LEAVE,
+        FaultKind.BURST,
+        FaultKind.CLONE,
+        FaultKind.UNLINKED,
+    ),
+    *(FaultKind.CHANGE, FaultKind.MOVE, FaultKind.FAR, FaultKind.NEAR),
 )
 """The kinds of fault that are never undone."""
 
 Record = Callable[[str, dict[str, object]], None]
 
 
-def consensus_of(size: int) -> ConsensusConfig:
+def simulation_consensus(size: int) -> ConsensusConfig:
     """Return a consensus configuration with short timers.
 
     Networks of even size get the block timing of new networks, and the others get the
@@ -90,31 +96,39 @@ def consensus_of(size: int) -> ConsensusConfig:
 
 
 @lru_cache(maxsize=16)
-def genesis_of(size: int, founded_s: int = -10) -> Genesis:
+def simulation_genesis(size: int, founded_s: int = -10) -> Genesis:
     """Return the genesis of a network with `size` validators and funded clients."""
     return make_genesis(
         chain_id=CHAIN_ID,
-        validators=[address_of(name) for name in "ABCDEFGHIJKLMNOP"[:size]],
-        balances={account_of(number): 10**24 for number in range(8)},
-        consensus=consensus_of(size),
-        timestamp=START_S + founded_s,
+        validators=[host_address(name) for name in "ABCDEFGHIJKLMNOP"[:size]],
+        balances={client_account(number): 10**24 for number in range(8)},
+        consensus=simulation_consensus(size),
+        timestamp=START_TIME_S + founded_s,
     )
 
 
-def resume_bound_s(plan: Plan) -> float:
+def recovery_deadline_s(plan: Plan) -> float:
     """Return the seconds that the network may take to recover after the faults end.
 
     The result is f+1 times the longest round timeout, plus the time for one block, plus
-    SLACK_S. Slow work that is still in progress and restores add their own time.
+    RECOVERY_SLACK_S. Slow work that is still in progress and restores add their own
+    time.
     """
-    config = consensus_of(plan.size)
+    config = simulation_consensus(plan.size)
     cap_s = config.round_timeout_ms * config.round_timeout_cap_factor / 1000
     block_s = (config.empty_block_period_ms + config.round_timeout_ms) / 1000
-    slow = [f for f in plan.faults if f.kind in SLOW_S and not f.is_permanent]
+    slow = [
+        f for f in plan.faults if f.kind in SLOWDOWN_DURATIONS_S and not f.is_permanent
+    ]
     # A slow block is executed twice: up to the time limit, and then in full.
     extra_s = sum(2 * fault.value for fault in slow)
-    extra_s += RETURN_S if plan.hosts_with(*RESTORES) else 0.0
-    return (liars_survived(plan.size) + 1) * cap_s + block_s + SLACK_S + extra_s
+    extra_s += RESTORE_DEADLINE_S if plan.hosts_with_fault(*RESTORE_FAULTS) else 0.0
+    return (
+        (byzantine_tolerated(plan.size) + 1) * cap_s
+        + block_s
+        + RECOVERY_SLACK_S
+        + extra_s
+    )
 
 
 class World:
@@ -128,54 +142,61 @@ class World:
         self.plan = plan
         self.loop = loop
         self.history = History(partial(getattr, loop, "now_ms"))
-        self.genesis = genesis_of(plan.size, plan.founded_s)
+        self.genesis = simulation_genesis(plan.size, plan.founded_s)
         domain = SigningDomain(CHAIN_ID, self.genesis.digest)
-        self.wire = Wire(loop, self._random("wire"), domain, self.history)
-        movers = [f.hosts[0] for f in plan.faults if f.kind is Kind.MOVE]
+        self.network = SimulatedNetwork(
+            loop, self._seeded_random("wire"), domain, self.history
+        )
+        movers = [f.hosts[0] for f in plan.faults if f.kind is FaultKind.MOVE]
         if movers:
-            self.wire.addresses = Addresses(named=tuple(movers[2:]))
+            self.network.addresses = AddressModel(named=tuple(movers[2:]))
         self._around = SharedEnvironment(
             loop,
-            self.wire,
+            self.network,
             self.history,
             self.genesis,
             domain,
             plan.pool_limit,
-            Executions(),
-            tuple(map(address_of, dict.fromkeys((*plan.faulty, *plan.wiped)))),
+            ExecutionCache(),
+            tuple(
+                map(host_address, dict.fromkeys((*plan.faulty, *plan.wiped_validators)))
+            ),
             record,
         )
         self.hosts: dict[str, Host] = {}
-        self._logs: dict[str, list[bytes]] = {}
-        self._apart: dict[Fault, list[str]] = {}
-        lies = dict(plan.liars)
+        self._safety_log_copies: dict[str, list[bytes]] = {}
+        self._partitioned_hosts: dict[Fault, list[str]] = {}
+        behaviours = dict(plan.liars)
         for position, name in enumerate(plan.validators):
-            self._add(name, plan.rates[position], lies.get(name, ()))
+            self._add(name, plan.rates[position], behaviours.get(name, ()))
         for name in plan.twins:
             self._add(name + "2", 1.0, ())
         for name in plan.followers:
             self._add(name, 1.0, ())
         self._dishonest = (*plan.faulty, *plan.byzantine)
-        self._equip_hosts()
-        self._armed: list[Fault] = []
+        self._prepare_hosts()
+        self._armed_faults: list[Fault] = []
         """The faults that wait for their trigger."""
-        self._dead: list[str] = []
-        self.wire.on_broadcast = self._on_broadcast
+        self._dead_hosts: list[str] = []
+        self.network.on_broadcast = self._on_broadcast
         self.clients = [
             Client(
-                account_of(FIRST_CLIENT + number),
-                self._random(f"client {number}"),
+                client_account(FIRST_CLIENT_ACCOUNT + number),
+                self._seeded_random(f"client {number}"),
                 self.servers,
                 self.history,
             )
             for number in range(plan.clients)
         ]
         self.operator = Client(
-            account_of(OPERATOR), self._random("operator"), self.servers, self.history
+            client_account(OPERATOR_ACCOUNT),
+            self._seeded_random("operator"),
+            self.servers,
+            self.history,
         )
-        self._bursts = self._random("bursts")
+        self._burst_random = self._seeded_random("bursts")
         self._tasks: list[asyncio.Task[None]] = []
-        self.before_healing: Callable[[], Awaitable[None]] = self._pass_time
+        self.before_healing: Callable[[], Awaitable[None]] = self._wait_until_healing
         """An async function that runs while the faults are active; all faults end when
         it returns. By default it only waits. Tests replace it to inject their own
         actions.
@@ -189,7 +210,7 @@ class World:
     @property
     def healthy(self) -> list[Host]:
         """The honest hosts without a permanent fault, which must make progress."""
-        impaired = self.plan.impaired
+        impaired = self.plan.impaired_hosts
         return [host for host in self.honest if host.name not in impaired]
 
     def servers(self) -> list[Host]:
@@ -201,27 +222,29 @@ class World:
         """Return the restored validators that have signed nothing new since."""
         silent = []
         for name, at_ms in self.history.restored_ms.items():
-            own = [fact for fact in self.history.signed if fact.host == name]
-            before = {fact.message.signed for fact in own if fact.at_ms <= at_ms}
-            if all(fact.message.signed in before for fact in own):
+            signed_by_host = [fact for fact in self.history.signed if fact.host == name]
+            before = {
+                fact.message.signed for fact in signed_by_host if fact.at_ms <= at_ms
+            }
+            if all(fact.message.signed in before for fact in signed_by_host):
                 silent.append(name)
         return silent
 
     async def run(self) -> None:
         """Run the simulation: inject the faults, end them and wait for recovery."""
-        await asyncio.gather(*map(self._revive, list(self.hosts.values())))
+        await asyncio.gather(*map(self._restart_host, list(self.hosts.values())))
         self._spawn_clients()
         for fault in self.plan.faults:
-            begin = self._armed.append if fault.trigger else self._begin
+            begin = self._armed_faults.append if fault.trigger else self._begin_fault
             self.loop.call_at(fault.at_s, begin, fault)
         self.loop.call_later(TICK_S, self._tick)
         await self.before_healing()
         healed_s = self.loop.time()
         await self._heal()
-        await asyncio.sleep(SHOPPING_AFTER_HEALING_S)
+        await asyncio.sleep(LOAD_AFTER_HEALING_S)
         for client in (*self.clients, self.operator):
             client.stopping = True
-        deadline_s = healed_s + resume_bound_s(self.plan)
+        deadline_s = healed_s + recovery_deadline_s(self.plan)
         while not (self.loop.time() >= deadline_s or self._is_settled()):  # noqa: ASYNC110
             # This sleep is in virtual time, so polling costs no real time. It also
             # makes the simulation's end time deterministic.
@@ -232,9 +255,9 @@ class World:
                 self.history.unfinished.append(
                     f"account {client.account[0]:x} waits for nonce {client.nonce}"
                 )
-        self._note_resumed()
+        self._record_resumed()
 
-    async def _pass_time(self) -> None:
+    async def _wait_until_healing(self) -> None:
         await asyncio.sleep(self.plan.heal_s - self.loop.time())
 
     def _spawn_clients(self) -> None:
@@ -242,166 +265,177 @@ class World:
         runs.append(self.operator.run(False))
         self._tasks += [self.loop.create_task(run) for run in runs]
 
-    def _random(self, use: str) -> Random:
+    def _seeded_random(self, use: str) -> Random:
         return Random(f"{self.plan.seed}/{use}")
 
-    def _add(self, name: str, rate: float, lies: tuple[object, ...]) -> Host:
-        random = self._random(f"host {name}")
-        host = Host(name, self._around, random, rate, lies)  # type: ignore[arg-type]
+    def _add(self, name: str, rate: float, behaviours: tuple[object, ...]) -> Host:
+        random = self._seeded_random(f"host {name}")
+        host = Host(name, self._around, random, rate, behaviours)  # type: ignore[arg-type]
         self.hosts[name] = host
         return host
 
-    def _equip_hosts(self) -> None:
+    def _prepare_hosts(self) -> None:
         """Set up the faults that must be in place before the nodes start."""
         plan = self.plan
         honest = [host.signer.address for host in self.honest]
-        for name in plan.hosts_with(Kind.FUZZ):
-            self.hosts[name].fuzz(self._random(f"fuzzer {name}"), honest)
-        for name in plan.hosts_with(Kind.SLOW_EXECUTION):
-            self.hosts[name].processor = Processor()
-        self.wire.rushing += plan.hosts_with(Kind.RUSH)
-        if any(fault.kind is Kind.UNBANNABLE for fault in plan.faults):
-            self.wire.unbannable += map(address_of, plan.byzantine)
+        for name in plan.hosts_with_fault(FaultKind.FUZZ):
+            self.hosts[name].fuzz(self._seeded_random(f"fuzzer {name}"), honest)
+        for name in plan.hosts_with_fault(FaultKind.SLOW_EXECUTION):
+            self.hosts[name].processor = ExecutionTimeModel()
+        self.network.fast_hosts += plan.hosts_with_fault(FaultKind.RUSH)
+        if any(fault.kind is FaultKind.UNBANNABLE for fault in plan.faults):
+            self.network.unbannable += map(host_address, plan.byzantine)
 
     def _tick(self) -> None:
         for host in self.hosts.values():
             host.tick()
-            copies = self._logs.setdefault(host.name, [])
-            copies.append(host.disk.durable("safety.log"))
+            copies = self._safety_log_copies.setdefault(host.name, [])
+            copies.append(host.disk.durable_content("safety.log"))
             del copies[:-LOG_COPIES]
-        if self.wire.addresses is not None:
-            self.wire.dial()
-        self._note_resumed()
-        self._revive_late()
+        if self.network.addresses is not None:
+            self.network.redial_all()
+        self._record_resumed()
+        self._restart_after_disk_errors()
         self.loop.call_later(TICK_S, self._tick)
 
     # --- faults ---
 
     def _on_broadcast(self, sender: str, message: WireMessage) -> None:
         """Begin the faults that this message triggers, before it is delivered."""
-        if not self._armed or not isinstance(message, CONSENSUS):
+        if not self._armed_faults or not isinstance(message, CONSENSUS_TYPES):
             return
         now_s, kind = self.loop.time(), message.signed.payload.code.name
-        for fault in [f for f in self._armed if f.trigger == kind]:
+        for fault in [f for f in self._armed_faults if f.trigger == kind]:
             if not fault.hosts or sender in fault.hosts:
-                self._armed.remove(fault)
+                self._armed_faults.remove(fault)
                 moved = replace(fault, until_s=fault.until_s + now_s - fault.at_s)
                 if fault.is_permanent or moved.until_s < self.plan.heal_s:
-                    self.loop.call_soon(self._begin, moved, context=Context())
+                    self.loop.call_soon(self._begin_fault, moved, context=Context())
 
-    def _begin(self, fault: Fault) -> None:
-        self.history.note("", f"fault: {fault.kind} {','.join(fault.hosts)}")
+    def _begin_fault(self, fault: Fault) -> None:
+        self.history.log_event("", f"fault: {fault.kind} {','.join(fault.hosts)}")
         self._inject(fault)
         if not fault.is_permanent:
-            self.loop.call_at(fault.until_s, self._end, fault)
-        elif fault.kind is Kind.KILL:
-            self._dead += fault.hosts
+            self.loop.call_at(fault.until_s, self._end_fault, fault)
+        elif fault.kind is FaultKind.KILL:
+            self._dead_hosts += fault.hosts
 
     def _inject(self, fault: Fault) -> None:
         match fault.kind:
-            case Kind.KILL | Kind.POWER | Kind.RECOVER:
-                self.hosts[fault.hosts[0]].crash(fault.kind is Kind.POWER, fault.kind)
-            case Kind.LOST_LOG | Kind.FOREIGN_LOG | Kind.OLD_LOG:
+            case FaultKind.KILL | FaultKind.POWER | FaultKind.RECOVER:
+                self.hosts[fault.hosts[0]].crash(
+                    fault.kind is FaultKind.POWER, fault.kind
+                )
+            case FaultKind.LOST_LOG | FaultKind.FOREIGN_LOG | FaultKind.OLD_LOG:
                 self.hosts[fault.hosts[0]].crash(True, fault.kind)
-            case kind if kind in RESTORES:
+            case kind if kind in RESTORE_FAULTS:
                 self.hosts[fault.hosts[0]].crash(True, fault.kind)
-            case Kind.BLACKOUT | Kind.WIPE | Kind.RESTORE_ALL:
+            case FaultKind.BLACKOUT | FaultKind.WIPE | FaultKind.RESTORE_ALL:
                 self._stop_all(True, fault.kind)
-            case Kind.PAUSE:
+            case FaultKind.PAUSE:
                 self.loop.pause(fault.hosts[0])
-            case Kind.CLONE:
+            case FaultKind.CLONE:
                 original = self.hosts[fault.hosts[0]]
                 clone = self._add(original.name + "2", 1.0, ())
                 clone.become_copy_of(original)
-                self._revive(clone)
-            case Kind.WRITE:
+                self._restart_host(clone)
+            case FaultKind.WRITE:
                 disk = self.hosts[fault.hosts[0]].disk
-                moments = {0.0: Moment.BEFORE, 0.25: Moment.AT, 0.5: Moment.AFTER}
+                crash_points = {
+                    0.0: PowerCutTiming.BEFORE,
+                    0.25: PowerCutTiming.AT,
+                    0.5: PowerCutTiming.AFTER,
+                }
                 count = int(fault.value)
-                disk.cut_at = disk.writes + count, moments[fault.value - count]
-            case Kind.FULL:
+                disk.power_cut_at = (
+                    disk.write_count + count,
+                    crash_points[fault.value - count],
+                )
+            case FaultKind.FULL:
                 self.hosts[fault.hosts[0]].disk.is_full = True
-            case Kind.SYNC:
+            case FaultKind.SYNC:
                 self.hosts[fault.hosts[0]].disk.failing_syncs = int(fault.value)
-            case Kind.JUMP:
+            case FaultKind.JUMP:
                 for name in fault.hosts:
                     self.hosts[name].clock.ahead_s += int(fault.value)
-            case Kind.JOIN:
+            case FaultKind.JOIN:
                 name = fault.hosts[0]
                 host = self._add(name, self.plan.rates[-1], ())
-                self._revive(host)
+                self._restart_host(host)
                 self.operator.queue.append((JOIN, host.signer.address))
-            case Kind.LEAVE:
+            case FaultKind.LEAVE:
                 address = self.hosts[fault.hosts[0]].signer.address
                 self.operator.queue.append((LEAVE, address))
-            case Kind.CHANGE:
-                self.operator.queue.append((CHANGE, argument_of(int(fault.value))))
-            case Kind.UNLINKED:
-                self.wire.sever(*fault.hosts)
-            case Kind.FAR:
+            case FaultKind.CHANGE:
+                self.operator.queue.append(
+                    (CHANGE, settings_argument(int(fault.value)))
+                )
+            case FaultKind.UNLINKED:
+                self.network.sever(*fault.hosts)
+            case FaultKind.FAR:
                 one, other = fault.hosts
-                self.wire.part(one, other, fault.value / 1000)
-            case Kind.NEAR:
-                self.wire.bring_near()
-            case Kind.MOVE:
-                self.wire.move(fault.hosts[0])
-            case Kind.BURST:
+                self.network.set_link_delay(one, other, fault.value / 1000)
+            case FaultKind.NEAR:
+                self.network.use_local_network()
+            case FaultKind.MOVE:
+                self.network.change_address(fault.hosts[0])
+            case FaultKind.BURST:
                 self._begin_burst(int(fault.value))
             case _:
-                self._disturb(fault, 1)
+                self._toggle_network_fault(fault, 1)
 
-    def _end(self, fault: Fault) -> None:
+    def _end_fault(self, fault: Fault) -> None:
         match fault.kind:
-            case Kind.KILL | Kind.POWER | Kind.WRITE | Kind.SYNC:
-                self._revive(self.hosts[fault.hosts[0]])
-            case Kind.BLACKOUT:
-                self._revive_all()
-            case Kind.LOST_LOG | Kind.FOREIGN_LOG | Kind.OLD_LOG:
+            case FaultKind.KILL | FaultKind.POWER | FaultKind.WRITE | FaultKind.SYNC:
+                self._restart_host(self.hosts[fault.hosts[0]])
+            case FaultKind.BLACKOUT:
+                self._restart_all()
+            case FaultKind.LOST_LOG | FaultKind.FOREIGN_LOG | FaultKind.OLD_LOG:
                 host = self.hosts[fault.hosts[0]]
                 host.crash(True, fault.kind)
-                host.place_log(self._other_log(fault))
-                self._revive(host)
-            case Kind.WIPE:
+                host.overwrite_safety_log(self._replacement_log(fault))
+                self._restart_host(host)
+            case FaultKind.WIPE:
                 self._stop_all(True, fault.kind)
                 for name in fault.hosts:
-                    self.hosts[name].place_log(None)
-                self._revive_all()
-            case Kind.RECOVER:
+                    self.hosts[name].overwrite_safety_log(None)
+                self._restart_all()
+            case FaultKind.RECOVER:
                 host = self.hosts[fault.hosts[0]]
                 host.crash(False, fault.kind)
                 host.recover_log(None)
-                self._revive(host)
-            case kind if kind in RESTORES:
+                self._restart_host(host)
+            case kind if kind in RESTORE_FAULTS:
                 self._restore(fault)
-            case Kind.RESTORE_ALL:
+            case FaultKind.RESTORE_ALL:
                 self._restore_all(fault)
-            case Kind.PAUSE:
+            case FaultKind.PAUSE:
                 self.loop.resume(fault.hosts[0])
-            case Kind.FULL:
+            case FaultKind.FULL:
                 self.hosts[fault.hosts[0]].disk.is_full = False
-            case Kind.JUMP:
+            case FaultKind.JUMP:
                 for name in fault.hosts:
                     self.hosts[name].clock.ahead_s -= int(fault.value)
-            case _ if fault.kind not in LASTING:
-                self._disturb(fault, -1)
+            case _ if fault.kind not in IRREVERSIBLE_KINDS:
+                self._toggle_network_fault(fault, -1)
 
     def _snapshot(self, share: float) -> Sequence[FinalBlock]:
         """Return the first part of the longest chain."""
-        chain = max((host.store.finals for host in self.hosts.values()), key=len)
+        chain = max((host.store.final_blocks for host in self.hosts.values()), key=len)
         return chain[: math.ceil(len(chain) * share)]
 
     def _restore(self, fault: Fault) -> None:
         """Repair one validator's storage, and start the validator again."""
         host = self.hosts[fault.hosts[0]]
         host.crash(True, fault.kind)
-        if fault.kind is Kind.LOST_DISK:
-            host.place_log(None)
-        if fault.kind is Kind.RESTORE:
+        if fault.kind is FaultKind.LOST_DISK:
+            host.overwrite_safety_log(None)
+        if fault.kind is FaultKind.RESTORE:
             host.restore(self._snapshot(fault.value))
         else:
             host.lose_blocks()
         self.history.restored_ms[host.name] = self.loop.now_ms
-        self._revive(host)
+        self._restart_host(host)
 
     def _restore_all(self, fault: Fault) -> None:
         """Restore every honest host, and let it sign above the newest block."""
@@ -410,20 +444,20 @@ class World:
         newest = max(host.height for host in self.hosts.values())
         for host in self.honest:
             host.restore(snapshot)
-            host.repairs.recover(newest, self._facts())
-        self._revive_all()
+            host.repairs.recover(newest, self._recovery_infos())
+        self._restart_all()
 
-    def _facts(self) -> list[NodeFacts]:
-        return [host.repairs.facts() for host in self.hosts.values()]
+    def _recovery_infos(self) -> list[NodeRecoveryInfo]:
+        return [host.repairs.recovery_info() for host in self.hosts.values()]
 
-    def _other_log(self, fault: Fault) -> bytes | None:
+    def _replacement_log(self, fault: Fault) -> bytes | None:
         """Return the content with which `fault` overwrites a host's log of signed
         messages. Return None if the fault deletes the log.
         """
-        if fault.kind is Kind.FOREIGN_LOG:
-            return self.hosts[fault.hosts[1]].disk.durable("safety.log") or None
-        copies = self._logs.get(fault.hosts[0], [])
-        return copies[0] if fault.kind is Kind.OLD_LOG and copies else None
+        if fault.kind is FaultKind.FOREIGN_LOG:
+            return self.hosts[fault.hosts[1]].disk.durable_content("safety.log") or None
+        copies = self._safety_log_copies.get(fault.hosts[0], [])
+        return copies[0] if fault.kind is FaultKind.OLD_LOG and copies else None
 
     def _recover_wiped(self) -> None:
         """Simulate `chandlery recover` on the validators that lost their safety logs.
@@ -431,59 +465,73 @@ class World:
         All hosts are stopped first. The recovered validators may sign only above the
         highest block that any host has stored.
         """
-        if self.plan.wiped:
+        if self.plan.wiped_validators:
             self._stop_all(False, "all operators stop their nodes")
             newest = max(host.height for host in self.hosts.values())
-            for name in self.plan.wiped:
-                self.hosts[name].recover_log(newest, self._facts())
+            for name in self.plan.wiped_validators:
+                self.hosts[name].recover_log(newest, self._recovery_infos())
 
-    def _disturb(self, fault: Fault, sign: int) -> None:
+    def _toggle_network_fault(self, fault: Fault, sign: int) -> None:
         """Start (+1) or stop (-1) a network fault or a slowdown."""
-        wire = self.wire
+        wire = self.network
         match fault.kind:
-            case Kind.SPLIT:
+            case FaultKind.SPLIT:
                 # Remember which hosts are on the other side of the partition. A new
                 # host may join during the partition, but ending the partition must
                 # restore only the links that were cut.
-                others = self._apart.setdefault(
+                others = self._partitioned_hosts.setdefault(
                     fault, [n for n in self.hosts if n not in fault.hosts]
                 )
-                for one in fault.hosts:
+                for host_name in fault.hosts:
                     for other in others:
-                        self._cut(fault, one, other, sign)
-            case Kind.LINK if fault.hosts:
-                self._cut(fault, fault.hosts[0], fault.hosts[1], sign)
-            case Kind.ONE_WAY if fault.hosts:
-                wire.vanish(fault.hosts[0], fault.hosts[1], sign)
-            case Kind.DEAF | Kind.UNHEARD:
-                for other in self._apart.setdefault(fault, list(self.hosts)):
-                    if fault.kind is Kind.DEAF:
-                        wire.vanish(other, fault.hosts[0], sign)
+                        self._toggle_link_failure(fault, host_name, other, sign)
+            case FaultKind.LINK if fault.hosts:
+                self._toggle_link_failure(fault, fault.hosts[0], fault.hosts[1], sign)
+            case FaultKind.ONE_WAY if fault.hosts:
+                wire.blackhole(fault.hosts[0], fault.hosts[1], sign)
+            case FaultKind.DEAF | FaultKind.UNHEARD:
+                for other in self._partitioned_hosts.setdefault(
+                    fault, list(self.hosts)
+                ):
+                    if fault.kind is FaultKind.DEAF:
+                        wire.blackhole(other, fault.hosts[0], sign)
                     else:
-                        wire.vanish(fault.hosts[0], other, sign)
-            case Kind.SLOW_DISK:
-                self.hosts[fault.hosts[0]].disk.slow_s = max(0.0, sign * fault.value)
-            case Kind.SLOW_EXECUTION:
+                        wire.blackhole(fault.hosts[0], other, sign)
+            case FaultKind.SLOW_DISK:
+                self.hosts[fault.hosts[0]].disk.max_extra_latency_s = max(
+                    0.0, sign * fault.value
+                )
+            case FaultKind.SLOW_EXECUTION:
                 processor = self.hosts[fault.hosts[0]].processor
                 assert processor is not None
                 processor.slow_s = max(0.0, sign * fault.value)
-            case Kind.LOSS:
-                wire.loss = max(0.0, round(wire.loss + sign * fault.value, 6))
-            case Kind.MUTE:
-                wire.mute(int(fault.value), MUTED_LOSS, sign > 0)
-            case Kind.LOCKS:
-                wire.mute(MessageCode.COMMIT, MUTED_LOSS, sign > 0)
-                wire.mute(MessageCode.PREPARE, fault.value, sign > 0)
-            case Kind.REPEAT:
-                wire.repeat = max(0.0, round(wire.repeat + sign * fault.value, 6))
-            case Kind.SHUFFLE:
-                wire.shuffled += sign
-            case Kind.SLOW:
-                wire.slow_s = max(0.0, wire.slow_s + sign * fault.value / 1000)
+            case FaultKind.LOSS:
+                wire.loss_rate = max(0.0, round(wire.loss_rate + sign * fault.value, 6))
+            case FaultKind.MUTE:
+                wire.drop_message_type(
+                    int(fault.value), MESSAGE_TYPE_LOSS_RATE, sign > 0
+                )
+            case FaultKind.LOCKS:
+                wire.drop_message_type(
+                    MessageCode.COMMIT, MESSAGE_TYPE_LOSS_RATE, sign > 0
+                )
+                wire.drop_message_type(MessageCode.PREPARE, fault.value, sign > 0)
+            case FaultKind.REPEAT:
+                wire.duplicate_rate = max(
+                    0.0, round(wire.duplicate_rate + sign * fault.value, 6)
+                )
+            case FaultKind.SHUFFLE:
+                wire.reorder_faults += sign
+            case FaultKind.SLOW:
+                wire.extra_delay_s = max(
+                    0.0, wire.extra_delay_s + sign * fault.value / 1000
+                )
             case _:
                 pass
 
-    def _cut(self, fault: Fault, one: str, other: str, sign: int) -> None:
+    def _toggle_link_failure(
+        self, fault: Fault, one: str, other: str, sign: int
+    ) -> None:
         """Start (`sign` = +1) or end (-1) a link failure between two hosts.
 
         If the fault's start time in milliseconds is odd, the connection breaks. If it
@@ -491,63 +539,65 @@ class World:
         """
         if round(fault.at_s * 1000) % 2:
             if sign > 0:
-                self.wire.sever(one, other)
-            elif self.wire.severed.get((one, other)):
-                self.wire.mend(one, other)
+                self.network.sever(one, other)
+            elif self.network.severed.get((one, other)):
+                self.network.heal(one, other)
         else:
-            self.wire.vanish(one, other, sign)
-            self.wire.vanish(other, one, sign)
+            self.network.blackhole(one, other, sign)
+            self.network.blackhole(other, one, sign)
 
     def _begin_burst(self, count: int) -> None:
         servers = self.servers()
         if servers:
-            server = self._bursts.choice(servers)
-            work = burst(server, account_of(BURSTER), count, self._bursts)
+            server = self._burst_random.choice(servers)
+            work = submit_burst(
+                server, client_account(BURST_ACCOUNT), count, self._burst_random
+            )
             self._spawn(work)
 
     async def _heal(self) -> None:
         """End the temporary faults and restart crashed hosts."""
         # Let faults scheduled to end at this exact time finish first.
         await asyncio.sleep(0.001)
-        self.history.note("", "healed")
+        self.history.log_event("", "healed")
         self.history.healed_ms = self.loop.now_ms
         self._recover_wiped()
         for host in list(self.hosts.values()):
             host.disk.is_full, host.disk.failing_syncs = False, 0
-            host.disk.cut_at = None
+            host.disk.power_cut_at = None
             self.loop.resume(host.name)
-        untriggered, self._armed = self._armed, []
+        untriggered, self._armed_faults = self._armed_faults, []
         for fault in self.plan.faults:
-            was_undone = fault.kind in (Kind.PAUSE, Kind.FULL)
+            was_undone = fault.kind in (FaultKind.PAUSE, FaultKind.FULL)
             if fault.is_permanent and (was_undone or fault in untriggered):
-                self._begin(fault)
-        self._revive_all()
+                self._begin_fault(fault)
+        self._restart_all()
 
-    def _stop_all(self, is_power_cut: bool, why: str) -> None:
+    def _stop_all(self, is_power_cut: bool, reason: str) -> None:
         for host in list(self.hosts.values()):
-            host.crash(is_power_cut, why)
+            host.crash(is_power_cut, reason)
 
-    def _revive_all(self) -> None:
+    def _restart_all(self) -> None:
         for host in list(self.hosts.values()):
-            self._revive(host)
+            self._restart_host(host)
 
-    def _revive_late(self) -> None:
+    def _restart_after_disk_errors(self) -> None:
         """Restart nodes that a leftover disk error has stopped.
 
         An injected disk error can take effect shortly after all faults were ended.
         """
         healed_ms = self.history.healed_ms
-        for ended in self.history.ended:
-            is_late = 0 < healed_ms <= ended.at_ms <= healed_ms + TICK_S * 1000
-            host = self.hosts[ended.host]
-            if is_late and isinstance(ended.error, StorageFailed) and not host.is_up:
-                self._revive(host)
+        for ending in self.history.ended:
+            is_late = 0 < healed_ms <= ending.at_ms <= healed_ms + TICK_S * 1000
+            host = self.hosts[ending.host]
+            if is_late and isinstance(ending.error, StorageFailed) and not host.is_up:
+                self._restart_host(host)
 
-    def _revive(self, host: Host) -> asyncio.Task[None]:
+    def _restart_host(self, host: Host) -> asyncio.Task[None]:
         return self._spawn(self._start(host), host.context)
 
     async def _start(self, host: Host) -> None:
-        if host.name not in self._dead:
+        if host.name not in self._dead_hosts:
             await host.start()
 
     def _spawn(
@@ -559,7 +609,7 @@ class World:
 
     # --- detecting recovery after the faults end ---
 
-    def _note_resumed(self) -> None:
+    def _record_resumed(self) -> None:
         history = self.history
         if not history.healed_ms:
             return
@@ -579,16 +629,16 @@ class World:
         All clients must be done. The healthy hosts must have finalized a new block, be
         connected, and be within one block of each other.
         """
-        self._note_resumed()
+        self._record_resumed()
         clients = (*self.clients, self.operator)
         if any(client.pending is not None or client.queue for client in clients):
             return False
         if self.silent_after_restore():
             return False
-        up = [host for host in self.healthy if not host.refused]
+        up = [host for host in self.healthy if not host.exit_reason]
         if not all(host.name in self.history.resumed_ms for host in up):
             return False
-        if self.wire.lost_links(host.name for host in self.honest):
+        if self.network.lost_links(host.name for host in self.honest):
             return False
         heights = [h.driver.head.header.number if h.driver else 0 for h in up]
         return max(heights, default=0) - min(heights, default=0) <= 1

@@ -16,20 +16,22 @@ from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.storage.block_store import (
     BLOCKS_FILE,
-    HEADER_UP_TO,
+    HEADER_UP_TO_SQL,
     LIVE_BODIES,
     connect,
     damaged,
+    decompress_block,
+    decompress_header,
+    decompress_receipts,
     export_preimages,
-    translated,
-    unpack,
-    unpack_header,
-    unpack_receipts,
+    translate_sqlite_errors,
 )
 from chandlery.node.storage.snapshot_file import BlockRecord
 
 BATCH_BYTES = 1 << 20
-RECORDS = "SELECT header, block, certificate, receipts FROM blocks WHERE height"
+SELECT_RECORDS_SQL = (
+    "SELECT header, block, certificate, receipts FROM blocks WHERE height"
+)
 
 
 class BlockExport:
@@ -45,17 +47,19 @@ class BlockExport:
         meta = dict(connection.execute("SELECT key, value FROM meta"))
         self.oldest: int = meta.get("oldest", 1)
         self.genesis_hash: bytes | None = meta.get("genesis")
-        self._sets = dict(connection.execute("SELECT * FROM validator_sets"))
-        self._sets[genesis.validators.digest] = b"".join(genesis.validators.addresses)
-        first = connection.execute(HEADER_UP_TO, (1,)).fetchone()
-        self._first: bytes = first[0] if first else b""
+        self._validator_sets = dict(connection.execute("SELECT * FROM validator_sets"))
+        self._validator_sets[genesis.validators.digest] = b"".join(
+            genesis.validators.addresses
+        )
+        first = connection.execute(HEADER_UP_TO_SQL, (1,)).fetchone()
+        self._first_header: bytes = first[0] if first else b""
 
-    def has(self, height: int, digest: Hash32) -> bool:
+    def has_block(self, height: int, digest: Hash32) -> bool:
         """Return whether the database contains the block with this height and hash."""
         query = "SELECT 1 FROM blocks WHERE height = ? AND digest = ?"
         return bool(self._connection.execute(query, (height, digest)).fetchall())
 
-    def newest(self) -> int:
+    def newest_height(self) -> int:
         """Return the height of the newest block, or 0 if there is none."""
         [(height,)] = self._rows("SELECT max(height) FROM blocks")
         return int(height or 0)
@@ -66,11 +70,11 @@ class BlockExport:
         [(height,)] = self._rows(query, lowest)
         return int(height) if height else None
 
-    def at(self, height: int) -> BlockRecord | None:
+    def block_at(self, height: int) -> BlockRecord | None:
         """Return the block at a height. Raises FileDamaged."""
-        return next((batch[0] for batch in self.between(height, height)), None)
+        return next((batch[0] for batch in self.batches_in_range(height, height)), None)
 
-    def bodies(self) -> list[tuple[int, Hash32, bytes]]:
+    def prepared_bodies(self) -> list[tuple[int, Hash32, bytes]]:
         """Return the height, hash and encoding of each prepared, unfinalized block."""
         return self._rows(f"SELECT height, digest, block FROM {LIVE_BODIES}")
 
@@ -81,7 +85,7 @@ class BlockExport:
 
     def preimages(self, below: int) -> Iterator[list[bytes]]:
         """Yield, in batches, the preimages that were logged below a height."""
-        with _reading(self._path):
+        with _translate_read_errors(self._path):
             yield from export_preimages(self._connection, below)
 
     def batches(self, first: int, last: int) -> Iterator[list[BlockRecord]]:
@@ -92,20 +96,20 @@ class BlockExport:
         against the genesis file.
         """
         continued = [record.height for record in self._genesis.continued]
-        links = {1, *continued, *self._set_changes(first)}
+        links = {1, *continued, *self._validator_set_changes(first)}
         for height in sorted(links):
             if 0 < height < first:
-                yield from self.between(height, height)
-        yield from self.between(first, last)
+                yield from self.batches_in_range(height, height)
+        yield from self.batches_in_range(first, last)
 
-    def between(self, first: int, last: int) -> Iterator[list[BlockRecord]]:
+    def batches_in_range(self, first: int, last: int) -> Iterator[list[BlockRecord]]:
         """Yield the stored blocks in a range, in batches of about a megabyte."""
         batch: list[BlockRecord] = []
         size = 0
-        query = f"{RECORDS} BETWEEN ? AND ? ORDER BY height"
-        with _reading(self._path):
+        query = f"{SELECT_RECORDS_SQL} BETWEEN ? AND ? ORDER BY height"
+        with _translate_read_errors(self._path):
             for row in self._connection.execute(query, (first, last)):
-                batch.append(record := self._record(*row))
+                batch.append(record := self._to_block_record(*row))
                 size += len(record.block) + sum(map(len, record.receipts))
                 if size >= BATCH_BYTES:
                     yield batch
@@ -114,22 +118,22 @@ class BlockExport:
             yield batch
 
     def _rows(self, query: str, *arguments: object) -> list[Any]:
-        with _reading(self._path):
+        with _translate_read_errors(self._path):
             return self._connection.execute(query, arguments).fetchall()
 
-    def _record(self, *row: Any) -> BlockRecord:
-        header, block = unpack(row[0], row[1], self._first)
-        members = self._sets.get(Header.decode(header).extra_data, b"")
-        return BlockRecord(block, row[2], unpack_receipts(row[3]), members)
+    def _to_block_record(self, *row: Any) -> BlockRecord:
+        header, block = decompress_block(row[0], row[1], self._first_header)
+        members = self._validator_sets.get(Header.decode(header).extra_data, b"")
+        return BlockRecord(block, row[2], decompress_receipts(row[3]), members)
 
-    def _set_changes(self, below: int) -> Iterator[int]:
+    def _validator_set_changes(self, below_height: int) -> Iterator[int]:
         """Yield the heights at which the validator set changed. This reads every
         header, because a binary search would miss a change that was later undone.
         """
         before = self._genesis.header.extra_data
         query = "SELECT header FROM blocks WHERE height < ? ORDER BY height"
-        for (stored,) in self._connection.execute(query, (below,)):
-            header = Header.decode(unpack_header(stored, self._first))
+        for (stored,) in self._connection.execute(query, (below_height,)):
+            header = Header.decode(decompress_header(stored, self._first_header))
             if header.extra_data != before:
                 yield header.number
             before = header.extra_data
@@ -141,14 +145,14 @@ def export_blocks(folder: Path, genesis: Genesis) -> Iterator[BlockExport]:
     path = folder / BLOCKS_FILE
     if not path.is_file():
         raise StorageFailed(f"{path} is missing")
-    with closing(connect(path, "FULL")) as connection, _reading(path):
+    with closing(connect(path, "FULL")) as connection, _translate_read_errors(path):
         yield BlockExport(path, connection, genesis)
 
 
 @contextmanager
-def _reading(path: Path) -> Iterator[None]:
+def _translate_read_errors(path: Path) -> Iterator[None]:
     try:
-        with translated(path):
+        with translate_sqlite_errors(path):
             yield
     except (zlib.error, rlp.RlpError) as error:
         raise damaged(path, error) from error

@@ -35,8 +35,8 @@ from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import DiskFull, StorageFailed, StoredBlock
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.storage.index_coverage import COVERAGE_SCHEMA, Coverage
-from chandlery.node.storage.preimages import preimages_in
+from chandlery.node.storage.index_coverage import COVERAGE_SCHEMA, IndexCoverage
+from chandlery.node.storage.preimages import extract_preimages
 
 log = logging.getLogger(__name__)
 
@@ -57,24 +57,24 @@ def connect(path: Path, synchronous: str) -> sqlite3.Connection:
     there is space. After any other write error, it is unknown what reached the disk, so
     the write must not be retried.
     """
-    with translated(path), ExitStack() as opened:
+    with translate_sqlite_errors(path), ExitStack() as exit_stack:
         connection = sqlite3.connect(
             path,
             timeout=BUSY_TIMEOUT_S,
             isolation_level=None,
             check_same_thread=False,
         )
-        opened.enter_context(closing(connection))
+        exit_stack.enter_context(closing(connection))
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute(f"PRAGMA synchronous = {synchronous}")
         # Debian's build of SQLite overwrites deleted rows with zeros by default. Chain
         # data is public, so those extra writes are unnecessary.
         connection.execute("PRAGMA secure_delete = OFF")
-        opened.pop_all()
+        exit_stack.pop_all()
         return connection
 
 
-class Reader:
+class SqliteReader:
     """Runs read queries on an SQLite database from any thread.
 
     Each connection runs one statement at a time. Overlapping statements would share the
@@ -92,32 +92,36 @@ class Reader:
         the write-ahead log into the database file.
         """
         self._path = path
-        self._owner = get_ident()
-        with ExitStack() as opened:
-            self._own, self._shared = (
-                (opened.enter_context(closing(connect(path, synchronous))), Lock())
+        self._owner_thread_id = get_ident()
+        with ExitStack() as exit_stack:
+            self._owner_connection, self._shared_connection = (
+                (exit_stack.enter_context(closing(connect(path, synchronous))), Lock())
                 for _ in range(2)
             )
-            opened.pop_all()
+            exit_stack.pop_all()
 
     def rows(self, query: str, *arguments: object) -> list[tuple[Any, ...]]:
         """Return all rows of a query. Raises StorageFailed."""
-        connection, lock = self._own if get_ident() == self._owner else self._shared
-        with translated(self._path), lock:
+        connection, lock = (
+            self._owner_connection
+            if get_ident() == self._owner_thread_id
+            else self._shared_connection
+        )
+        with translate_sqlite_errors(self._path), lock:
             return connection.execute(query, arguments).fetchall()
 
     def close(self) -> None:
         """Close the connections once their current statements have finished."""
-        for connection, lock in (self._own, self._shared):
+        for connection, lock in (self._owner_connection, self._shared_connection):
             with lock:
                 connection.close()
 
 
-def check_length(connection: sqlite3.Connection, path: Path) -> None:
+def check_not_truncated(connection: sqlite3.Connection, path: Path) -> None:
     """Raise StorageFailed if the file is truncated. SQLite would only notice that when
     it reads a missing page.
     """
-    with translated(path):
+    with translate_sqlite_errors(path):
         is_busy, *_ = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         (pages,) = connection.execute("PRAGMA page_count").fetchone()
         (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
@@ -128,7 +132,7 @@ def check_length(connection: sqlite3.Connection, path: Path) -> None:
 @contextmanager
 def transaction(connection: sqlite3.Connection, path: Path) -> Iterator[None]:
     """Run a transaction, rolling back on any error. Raises StorageFailed, DiskFull."""
-    with translated(path):
+    with translate_sqlite_errors(path):
         connection.execute("BEGIN IMMEDIATE")
         try:
             yield
@@ -140,7 +144,7 @@ def transaction(connection: sqlite3.Connection, path: Path) -> Iterator[None]:
 
 
 @contextmanager
-def translated(path: Path) -> Iterator[None]:
+def translate_sqlite_errors(path: Path) -> Iterator[None]:
     """Convert SQLite errors into storage errors whose messages name the file and tell
     the operator what to do.
     """
@@ -160,10 +164,10 @@ def translated(path: Path) -> Iterator[None]:
 
 def damaged(path: Path, error: object) -> StorageFailed:
     """Return the error for a corrupt file in `blocks/`."""
-    return FileDamaged(f"{path} is damaged ({error}); {remedy(path)}")
+    return FileDamaged(f"{path} is damaged ({error}); {recovery_advice(path)}")
 
 
-def remedy(path: Path) -> str:
+def recovery_advice(path: Path) -> str:
     """Return advice on how to recover from the loss of a file in `blocks/`."""
     node = quote(str(path.parent.parent))
     return (
@@ -172,17 +176,19 @@ def remedy(path: Path) -> str:
     )
 
 
-def prepare_index(connection: sqlite3.Connection, path: Path, schema: str) -> Coverage:
+def prepare_index(
+    connection: sqlite3.Connection, path: Path, schema: str
+) -> IndexCoverage:
     """Create an index's tables if its file is new, and return the blocks that it
     covers. Raises StorageFailed if the file is truncated or has another format.
     """
-    check_length(connection, path)
+    check_not_truncated(connection, path)
     if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():
         version = f"PRAGMA user_version = {SCHEMA_VERSION};"
         connection.executescript(f"BEGIN; {schema} {COVERAGE_SCHEMA} {version} COMMIT")
     if connection.execute("PRAGMA user_version").fetchone()[0] != SCHEMA_VERSION:
         raise StorageFailed("it has the format of another release")
-    return Coverage.load(connection)
+    return IndexCoverage.load(connection)
 
 
 def discard_index(path: Path, cause: object) -> None:
@@ -201,7 +207,7 @@ CREATE TABLE transactions (
     hash BLOB PRIMARY KEY, height INTEGER NOT NULL, position INTEGER NOT NULL
 ) WITHOUT ROWID;
 """
-INDEX_BLOCKS = """
+INDEX_BLOCKS_SQL = """
 WITH RECURSIVE blocks (height, before, count) AS (VALUES {}),
 places (height, before, count, at) AS (
     SELECT *, 0 FROM blocks UNION ALL
@@ -233,7 +239,7 @@ class TransactionIndex:
         version is replaced by an empty one, because the index can be rebuilt from the
         stored blocks.
         """
-        self.coverage = self._staged_up_to = Coverage()
+        self.coverage = self._staged_up_to = IndexCoverage()
         self._path = path
         self._lock = Lock()
         self._staged: dict[int, tuple[Hash32, ...]] = {}
@@ -268,9 +274,9 @@ class TransactionIndex:
                 )
             self._staged[height] = hashes
             if height > self._staged_up_to.last:
-                self._staged_up_to = Coverage(last=height, digest=header.digest)
-            places = zip(repeat(height), range(len(hashes)))
-            self._locations.update(zip(hashes, places, strict=True))
+                self._staged_up_to = IndexCoverage(last=height, digest=header.digest)
+            locations = zip(repeat(height), range(len(hashes)))
+            self._locations.update(zip(hashes, locations, strict=True))
 
     def flush(self, oldest: int = 1) -> None:
         """Write the index entries that are only in memory to disk. `oldest` is the
@@ -299,9 +305,9 @@ class TransactionIndex:
     def location(self, transaction_hash: Hash32) -> tuple[int, int] | None:
         """Return the block height and index of a finalized transaction, if known."""
         with self._lock:
-            found = self._locations.get(transaction_hash)
-        if found is not None:
-            return found
+            cached = self._locations.get(transaction_hash)
+        if cached is not None:
+            return cached
         query = "SELECT height, position FROM transactions WHERE hash = ?"
         rows = self._reader.rows(query, transaction_hash)
         return rows[0] if rows else None
@@ -327,25 +333,29 @@ class TransactionIndex:
         for height, hashes in blocks:
             values += height, len(joined), len(hashes)
             joined += hashes
-        statement = INDEX_BLOCKS.format(", ".join(["(?, ?, ?)"] * len(blocks)))
+        statement = INDEX_BLOCKS_SQL.format(", ".join(["(?, ?, ?)"] * len(blocks)))
         self._writer.execute(statement, (*values, b"".join(joined)))
 
     def _open(self) -> None:
-        with translated(self._path), ExitStack() as opened:
-            self._writer = opened.enter_context(closing(connect(self._path, "NORMAL")))
+        with translate_sqlite_errors(self._path), ExitStack() as exit_stack:
+            self._writer = exit_stack.enter_context(
+                closing(connect(self._path, "NORMAL"))
+            )
             coverage = prepare_index(self._writer, self._path, INDEX_SCHEMA)
             # Let SQLite sort in memory instead of in temporary files.
             self._writer.execute("PRAGMA temp_store = MEMORY")
-            self._reader = opened.enter_context(closing(Reader(self._path, "NORMAL")))
-            self._opened = opened.pop_all()
+            self._reader = exit_stack.enter_context(
+                closing(SqliteReader(self._path, "NORMAL"))
+            )
+            self._opened = exit_stack.pop_all()
         self.coverage = self._staged_up_to = coverage
 
 
-PACKED = b"\x01"
+COMPRESSED_PREFIX = b"\x01"
 """The first byte of a header that is stored compressed. An uncompressed header always
 starts with 0xf9.
 """
-LEVEL = 9
+COMPRESSION_LEVEL = 9
 WINDOW_BITS = -11
 """zlib's `wbits` argument for compressing headers. It selects a 2 KiB window, enough
 for two headers. The negative sign omits zlib's own header and checksum.
@@ -353,11 +363,11 @@ for two headers. The negative sign omits zlib's own header and checksum.
 MEMORY_LEVEL = 4
 
 
-def pack(header: bytes, block: bytes, first: bytes) -> tuple[bytes, bytes]:
+def compress_block(header: bytes, block: bytes, first: bytes) -> tuple[bytes, bytes]:
     """Compress a header and its block for storage.
 
-        stored = pack(header, block, first)     # two columns of a row
-        header, block = unpack(*stored, first)  # the encodings, byte for byte
+        stored = compress_block(header, block, first)     # two columns of a row
+        header, block = decompress_block(*stored, first)  # the encodings, byte for byte
 
     `first` is the header of block 1, or empty if that is not stored yet. It serves as
     the compression dictionary, which shrinks an empty block from 640 bytes to 142. The
@@ -368,39 +378,39 @@ def pack(header: bytes, block: bytes, first: bytes) -> tuple[bytes, bytes]:
     if not first or rlp.encode_list((header, rest)) != block:
         return header, block
     packer = zlib.compressobj(
-        LEVEL, zlib.DEFLATED, WINDOW_BITS, MEMORY_LEVEL, zdict=first
+        COMPRESSION_LEVEL, zlib.DEFLATED, WINDOW_BITS, MEMORY_LEVEL, zdict=first
     )
-    return PACKED + packer.compress(header) + packer.flush(), rest
+    return COMPRESSED_PREFIX + packer.compress(header) + packer.flush(), rest
 
 
-def unpack_header(stored: bytes, first: bytes) -> bytes:
+def decompress_header(stored: bytes, first: bytes) -> bytes:
     """Return a header's RLP from its stored form. Raises zlib.error."""
-    if stored[:1] != PACKED:
+    if stored[:1] != COMPRESSED_PREFIX:
         return stored
     return zlib.decompressobj(WINDOW_BITS, first).decompress(stored[1:])
 
 
-def unpack(header: bytes, block: bytes, first: bytes) -> tuple[bytes, bytes]:
+def decompress_block(header: bytes, block: bytes, first: bytes) -> tuple[bytes, bytes]:
     """Return the RLP encodings of a header and its block, given the stored form that
-    `pack` produced. Raises zlib.error.
+    `compress_block` produced. Raises zlib.error.
     """
-    if header[:1] != PACKED:
+    if header[:1] != COMPRESSED_PREFIX:
         return header, block
-    whole = unpack_header(header, first)
-    return whole, rlp.encode_list((whole, block))
+    full_header = decompress_header(header, first)
+    return full_header, rlp.encode_list((full_header, block))
 
 
-def unpack_receipts(stored: bytes) -> tuple[bytes, ...]:
+def decompress_receipts(stored: bytes) -> tuple[bytes, ...]:
     """Decode a block's stored receipts. Raises zlib.error and RlpError."""
     items = rlp.to_list(rlp.decode(zlib.decompress(stored))) if stored else ()
     return tuple(rlp.to_bytes(item) for item in items)
 
 
 BLOCKS_FILE = "blocks.db"
-LOOKUPS_FILE = "index.db"
+TRANSACTION_INDEX_FILE = "index.db"
 IDENTITY_BYTES = 16
 MAX_EVIDENCE = 1_000
-CACHED_RECEIPTS = 16
+RECEIPT_CACHE_BLOCKS = 16
 """Number of blocks whose decoded receipts are cached."""
 # Receipts are mostly zero bytes because of their Bloom filters, so even the fastest
 # compression level shrinks them about tenfold. The ISA-L library produces zlib's format
@@ -428,10 +438,10 @@ PREIMAGES_SCHEMA = (
     "CREATE TABLE IF NOT EXISTS preimages (digest BLOB PRIMARY KEY, value BLOB)"
 )
 PREIMAGE_BATCH = 1_000
-APPEND = "INSERT INTO blocks VALUES (?, ?, ?, ?, ?, ?)"
-SET_META = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
-ADD_VALIDATORS = "INSERT OR IGNORE INTO validator_sets VALUES (?, ?)"
-DROP_BODIES = """
+APPEND_BLOCK_SQL = "INSERT INTO blocks VALUES (?, ?, ?, ?, ?, ?)"
+SET_META_SQL = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
+ADD_VALIDATORS_SQL = "INSERT OR IGNORE INTO validator_sets VALUES (?, ?)"
+DROP_BODIES_TRIGGER = """
 CREATE TEMP TRIGGER drop_bodies BEFORE INSERT ON main.bodies
 BEGIN DELETE FROM bodies WHERE height <= (SELECT max(height) FROM blocks); END
 """
@@ -440,15 +450,15 @@ The new block reuses their pages, so the deletion needs no write of its own.
 """
 LIVE_BODIES = "bodies WHERE height > (SELECT coalesce(max(height), 0) FROM blocks)"
 """The prepared blocks that are not obsolete, for use after FROM."""
-HEADER_UP_TO = (
+HEADER_UP_TO_SQL = (
     "SELECT header FROM blocks WHERE height <= ? ORDER BY height DESC LIMIT 1"
 )
-AFTER_LAST_GAP = """
+AFTER_LAST_GAP_SQL = """
 SELECT height FROM blocks AS this
 WHERE NOT EXISTS (SELECT 1 FROM blocks WHERE height = this.height - 1)
 ORDER BY height DESC LIMIT 1
 """
-STORED = "SELECT height, digest, header, block, certificate FROM blocks"
+SELECT_BLOCK_SQL = "SELECT height, digest, header, block, certificate FROM blocks"
 
 
 def export_preimages(
@@ -468,7 +478,7 @@ def _preimages_below(connection: sqlite3.Connection, height: int) -> Iterator[by
         yield from (row[0] for row in connection.execute("SELECT value FROM preimages"))
     query = "SELECT receipts FROM blocks WHERE height < ? AND length(receipts)"
     for (receipts,) in connection.execute(query, (height,)):
-        yield from preimages_in(unpack_receipts(receipts))
+        yield from extract_preimages(decompress_receipts(receipts))
 
 
 class SqliteBlockStore:
@@ -483,13 +493,17 @@ class SqliteBlockStore:
         self._path = folder / BLOCKS_FILE
         if not self._path.is_file() or not self._path.stat().st_size:
             raise StorageFailed(
-                f"{self._path} is missing or empty; {remedy(self._path)}. A new "
-                "network is made with `chandlery init`"
+                f"{self._path} is missing or empty; {recovery_advice(self._path)}. A "
+                "new network is made with `chandlery init`"
             )
-        with ExitStack() as opened:
-            self._writer = opened.enter_context(closing(connect(self._path, "FULL")))
-            check_length(self._writer, self._path)
-            self._reader = opened.enter_context(closing(Reader(self._path, "FULL")))
+        with ExitStack() as exit_stack:
+            self._writer = exit_stack.enter_context(
+                closing(connect(self._path, "FULL"))
+            )
+            check_not_truncated(self._writer, self._path)
+            self._reader = exit_stack.enter_context(
+                closing(SqliteReader(self._path, "FULL"))
+            )
             self._identity = self._meta("identity")
             self.genesis_hash = Hash32(self._meta("genesis"))
             self.oldest = self._height_in_meta("oldest")
@@ -498,30 +512,32 @@ class SqliteBlockStore:
             Pruned blocks between this height and `oldest` are still waiting to be
             deleted.
             """
-            lookups = TransactionIndex(folder / LOOKUPS_FILE)
-            self._lookups = opened.enter_context(closing(lookups))
-            if reason := lookups.coverage.mismatch(self.oldest, self.height_of):
+            lookups = TransactionIndex(folder / TRANSACTION_INDEX_FILE)
+            self._transaction_index = exit_stack.enter_context(closing(lookups))
+            if reason := lookups.coverage.mismatch_reason(self.oldest, self.height_of):
                 lookups.reset(reason)
             # Cache each block's decoded receipts, because clients request them one
             # transaction at a time.
-            self._receipts = lru_cache(CACHED_RECEIPTS)(self._read_receipts)
-            first = self._row("SELECT header FROM blocks WHERE height = 1")
-            self._first: bytes = first[0] if first else b""
-            self._head = self._one(f"{STORED} ORDER BY height DESC LIMIT 1")
-            held = self._reader.rows(f"SELECT digest, height FROM {LIVE_BODIES}")
-            self._bodies: dict[bytes, int] = dict(held)
+            self._receipts = lru_cache(RECEIPT_CACHE_BLOCKS)(self._read_receipts)
+            first = self._fetch_row("SELECT header FROM blocks WHERE height = 1")
+            self._first_header: bytes = first[0] if first else b""
+            self._head = self._fetch_block(
+                f"{SELECT_BLOCK_SQL} ORDER BY height DESC LIMIT 1"
+            )
+            body_rows = self._reader.rows(f"SELECT digest, height FROM {LIVE_BODIES}")
+            self._bodies: dict[bytes, int] = dict(body_rows)
             """The heights of the stored candidate blocks, keyed by block hash. These
             are blocks that this validator has voted for but that are not final yet.
             """
             self.signers = self._read_signers()
             """All addresses that belong to any stored validator set, past or present.
             """
-            self._named: ValidatorSet | None = None
+            self._last_stored_validators: ValidatorSet | None = None
             """The validator set that was stored most recently."""
-            with translated(self._path):
+            with translate_sqlite_errors(self._path):
                 self._writer.execute(PREIMAGES_SCHEMA)
-                self._writer.execute(DROP_BODIES)
-            self._opened = opened.pop_all()
+                self._writer.execute(DROP_BODIES_TRIGGER)
+            self._exit_stack = exit_stack.pop_all()
 
     @classmethod
     def create(cls, folder: Path, genesis_hash: Hash32, identity: bytes) -> None:
@@ -531,7 +547,7 @@ class SqliteBlockStore:
             raise StorageFailed(f"{path} exists already and is not overwritten")
         folder.mkdir(parents=True, exist_ok=True)
         with closing(connect(path, "FULL")) as connection:
-            with translated(path):
+            with translate_sqlite_errors(path):
                 connection.executescript(SCHEMA + PREIMAGES_SCHEMA)
             with transaction(connection, path):
                 rows = [("identity", identity), ("genesis", genesis_hash)]
@@ -542,10 +558,11 @@ class SqliteBlockStore:
         """Open the store of this chain. Raises StorageFailed."""
         store = cls(folder)
         if store.genesis_hash != genesis_hash:
-            found = store.genesis_hash.hex()
+            stored_genesis = store.genesis_hash.hex()
             store.close()
             raise StorageFailed(
-                f"{folder} holds blocks of another network (genesis 0x{found}), this "
+                f"{folder} holds blocks of another network (genesis "
+                f"0x{stored_genesis}), this "
                 f"genesis file is 0x{genesis_hash.hex()}; start the node with the "
                 "genesis file it was made for"
             )
@@ -563,14 +580,14 @@ class SqliteBlockStore:
         expected = self._head.height + 1 if self._head else 1
         if height != expected:
             raise ValueError(f"block {height} does not follow {expected - 1}")
-        digest, row = final.header.digest, self._row_of(final)
-        if final.validators is self._named:
-            with translated(self._path):
-                self._writer.execute(APPEND, row)
+        digest, row = final.header.digest, self._block_row(final)
+        if final.validators is self._last_stored_validators:
+            with translate_sqlite_errors(self._path):
+                self._writer.execute(APPEND_BLOCK_SQL, row)
         else:
-            self._append_with(final.validators, row)
+            self._append_with_validators(final.validators, row)
         self._bodies = {d: at for d, at in self._bodies.items() if at > height}
-        self._first = self._first or final.header.encoded
+        self._first_header = self._first_header or final.header.encoded
         self._head = StoredBlock(height, digest, final.encoded, final.certificate)
 
     def append_verified(self, finals: Iterable[FinalBlock]) -> None:
@@ -581,16 +598,16 @@ class SqliteBlockStore:
         with transaction(self._writer, self._path):
             for final in finals:
                 height, signers = final.header.number, final.validators
-                self._writer.execute(APPEND, self._row_of(final))
-                if signers != self._named:
-                    self._named = signers
-                    named = signers.digest, b"".join(signers.addresses)
-                    self._writer.execute(ADD_VALIDATORS, named)
+                self._writer.execute(APPEND_BLOCK_SQL, self._block_row(final))
+                if signers != self._last_stored_validators:
+                    self._last_stored_validators = signers
+                    validator_row = signers.digest, b"".join(signers.addresses)
+                    self._writer.execute(ADD_VALIDATORS_SQL, validator_row)
                 if self._head and height != self._head.height + 1:
                     self.oldest = self.deleted_below = height
                     for key in ("oldest", "deleted_below"):
-                        self._writer.execute(SET_META, (key, height))
-                self._first = self._first or final.header.encoded
+                        self._writer.execute(SET_META_SQL, (key, height))
+                self._first_header = self._first_header or final.header.encoded
                 digest = final.header.digest
                 self._head = StoredBlock(
                     height, digest, final.encoded, final.certificate
@@ -604,13 +621,15 @@ class SqliteBlockStore:
         with transaction(self._writer, self._path):
             for final in finals:
                 signers = final.validators
-                run(APPEND, self._row_of(final))
-                run(ADD_VALIDATORS, (signers.digest, b"".join(signers.addresses)))
-            (oldest,) = run(AFTER_LAST_GAP).fetchone()
+                run(APPEND_BLOCK_SQL, self._block_row(final))
+                run(ADD_VALIDATORS_SQL, (signers.digest, b"".join(signers.addresses)))
+            (oldest,) = run(AFTER_LAST_GAP_SQL).fetchone()
             for key in ("oldest", "deleted_below"):
-                run(SET_META, (key, oldest))
+                run(SET_META_SQL, (key, oldest))
         self.oldest = self.deleted_below = oldest
-        self._head = self._one(f"{STORED} ORDER BY height DESC LIMIT 1")
+        self._head = self._fetch_block(
+            f"{SELECT_BLOCK_SQL} ORDER BY height DESC LIMIT 1"
+        )
 
     def set_identity(self, identity: bytes) -> None:
         """Replace the block store's random id. Raises StorageFailed.
@@ -618,14 +637,14 @@ class SqliteBlockStore:
         The safety log, which records the messages that the validator has signed, holds
         the same id. Matching ids show that the log and the store belong together.
         """
-        with translated(self._path):
-            self._writer.execute(SET_META, ("identity", identity))
+        with translate_sqlite_errors(self._path):
+            self._writer.execute(SET_META_SQL, ("identity", identity))
         self._identity = identity
 
     def set_oldest(self, height: int) -> None:
         """Mark the blocks below a height as pruned. Raises StorageFailed."""
-        with translated(self._path):
-            self._writer.execute(SET_META, ("oldest", height))
+        with translate_sqlite_errors(self._path):
+            self._writer.execute(SET_META_SQL, ("oldest", height))
         self.oldest = height
 
     def add_preimages(self, values: Iterable[bytes]) -> None:
@@ -637,49 +656,53 @@ class SqliteBlockStore:
 
     def preimage(self, digest: Hash32) -> bytes | None:
         """Return the value with this hash if a pruned block logged it, or None."""
-        row = self._row("SELECT value FROM preimages WHERE digest = ?", digest)
+        row = self._fetch_row("SELECT value FROM preimages WHERE digest = ?", digest)
         return row[0] if row else None
 
     def unindex(self, hashes: Sequence[Hash32]) -> None:
         """Remove transactions from the index. This must not overlap with `flush`."""
         if hashes:
-            self._lookups.remove(hashes, self.oldest)
+            self._transaction_index.remove(hashes, self.oldest)
 
     def delete(self, heights: Sequence[int], deleted_below: int) -> None:
         """Delete the pruned blocks at `heights`, and record that deletion is complete
         below the height `deleted_below`. Raises StorageFailed.
         """
-        listed = ", ".join(map(str, heights))
+        height_list = ", ".join(map(str, heights))
         with transaction(self._writer, self._path):
-            self._writer.execute(f"DELETE FROM blocks WHERE height IN ({listed})")
-            self._writer.execute(SET_META, ("deleted_below", deleted_below))
+            self._writer.execute(f"DELETE FROM blocks WHERE height IN ({height_list})")
+            self._writer.execute(SET_META_SQL, ("deleted_below", deleted_below))
         self.deleted_below = deleted_below
 
-    def _row_of(self, final: FinalBlock) -> tuple[object, ...]:
+    def _block_row(self, final: FinalBlock) -> tuple[object, ...]:
         receipts = b""
         if final.receipts:
-            plain = rlp.encode(final.receipts)
-            receipts = isal_zlib.compress(plain, RECEIPTS_COMPRESSION)
-        header, block = pack(final.header.encoded, final.encoded, self._first)
+            encoded_receipts = rlp.encode(final.receipts)
+            receipts = isal_zlib.compress(encoded_receipts, RECEIPTS_COMPRESSION)
+        header, block = compress_block(
+            final.header.encoded, final.encoded, self._first_header
+        )
         height, digest = final.header.number, final.header.digest
         return height, digest, header, final.certificate, receipts, block
 
-    def _append_with(self, validators: ValidatorSet, row: tuple[object, ...]) -> None:
-        named = (validators.digest, b"".join(validators.addresses))
+    def _append_with_validators(
+        self, validators: ValidatorSet, row: tuple[object, ...]
+    ) -> None:
+        validator_row = (validators.digest, b"".join(validators.addresses))
         with transaction(self._writer, self._path):
             run = self._writer.execute
-            run(APPEND, row)
-            run(ADD_VALIDATORS, named)
-        self._named = validators
+            run(APPEND_BLOCK_SQL, row)
+            run(ADD_VALIDATORS_SQL, validator_row)
+        self._last_stored_validators = validators
         self.signers |= validators.members
 
-    def at(self, height: int) -> StoredBlock | None:
+    def block_at(self, height: int) -> StoredBlock | None:
         if self._head and self._head.height == height:
             return self._head
-        return self._one(f"{STORED} WHERE height = ?", height)
+        return self._fetch_block(f"{SELECT_BLOCK_SQL} WHERE height = ?", height)
 
     def height_of(self, digest: Hash32) -> int | None:
-        row = self._row("SELECT height FROM blocks WHERE digest = ?", digest)
+        row = self._fetch_row("SELECT height FROM blocks WHERE digest = ?", digest)
         return row[0] if row else None
 
     def header_at(self, height: int) -> Header | None:
@@ -687,13 +710,13 @@ class SqliteBlockStore:
             # The block does not exist yet, so skip the database query. This case is
             # frequent: it occurs for every consensus vote.
             return None
-        row = self._row("SELECT header FROM blocks WHERE height = ?", height)
-        return self._header(row[0]) if row else None
+        row = self._fetch_row("SELECT header FROM blocks WHERE height = ?", height)
+        return self._decode_header(row[0]) if row else None
 
     def header_up_to(self, height: int) -> Header | None:
         """Return the newest stored header at or below a height."""
-        row = self._row(HEADER_UP_TO, height)
-        return self._header(row[0]) if row else None
+        row = self._fetch_row(HEADER_UP_TO_SQL, height)
+        return self._decode_header(row[0]) if row else None
 
     def heights_with_transactions(self, first: int, last: int) -> list[int]:
         """Return the heights of the nonempty blocks in a range, in ascending order."""
@@ -709,55 +732,61 @@ class SqliteBlockStore:
     def blocks(self, first: int, count: int, max_bytes: int) -> list[StoredBlock]:
         if self._head is None or not self.oldest <= first <= self._head.height:
             return []
-        among = "WHERE height >= ? ORDER BY height LIMIT ?"
-        query = f"SELECT length(block) FROM blocks {among}"
+        range_clause = "WHERE height >= ? ORDER BY height LIMIT ?"
+        query = f"SELECT length(block) FROM blocks {range_clause}"
         sizes = accumulate(size for (size,) in self._reader.rows(query, first, count))
         # Read only about as many rows as fit into `max_bytes`. This estimate ignores
         # the size of headers and certificates, so the loop below may stop earlier.
         count = min(count, 1 + sum(size <= max_bytes for size in sizes))
-        found: list[StoredBlock] = []
+        stored_blocks: list[StoredBlock] = []
         size = 0
-        for row in self._reader.rows(f"{STORED} {among}", first, count):
-            stored = self._stored(row)
+        for row in self._reader.rows(
+            f"{SELECT_BLOCK_SQL} {range_clause}", first, count
+        ):
+            stored = self._to_stored_block(row)
             # A block was pruned during this call.
-            if stored.height != first + len(found):
+            if stored.height != first + len(stored_blocks):
                 break
             size += len(stored.block) + len(stored.certificate)
-            if found and size > max_bytes:
+            if stored_blocks and size > max_bytes:
                 break
-            found.append(stored)
-        return found
+            stored_blocks.append(stored)
+        return stored_blocks
 
-    def validators_of(self, digest: Hash32) -> ValidatorSet | None:
-        row = self._row("SELECT addresses FROM validator_sets WHERE digest = ?", digest)
+    def validators_by_hash(self, digest: Hash32) -> ValidatorSet | None:
+        row = self._fetch_row(
+            "SELECT addresses FROM validator_sets WHERE digest = ?", digest
+        )
         if row is None:
             return None
         joined = row[0]
-        at = range(0, len(joined), 20)
-        return ValidatorSet(tuple(Address(joined[i : i + 20]) for i in at))
+        offsets = range(0, len(joined), 20)
+        return ValidatorSet(tuple(Address(joined[i : i + 20]) for i in offsets))
 
     def stage(self, final: FinalBlock) -> None:
-        self._lookups.stage(final.header, final.hashes)
+        self._transaction_index.stage(final.header, final.hashes)
 
     def flush(self) -> None:
         """Write the transaction index entries that are only in memory to disk. Raises
         StorageFailed or DiskFull.
         """
-        self._lookups.flush(self.oldest)
+        self._transaction_index.flush(self.oldest)
 
-    def staged_blocks(self) -> int:
-        return self._lookups.staged_blocks
+    def staged_block_count(self) -> int:
+        return self._transaction_index.staged_blocks
 
     def indexed_height(self) -> int:
-        return self._lookups.height
+        return self._transaction_index.height
 
-    def location(self, transaction_hash: Hash32) -> tuple[int, int] | None:
-        return self._lookups.location(transaction_hash)
+    def transaction_location(self, transaction_hash: Hash32) -> tuple[int, int] | None:
+        return self._transaction_index.location(transaction_hash)
 
     def blooms(self, first: int, last: int) -> list[tuple[int, bytes]]:
         query = "SELECT height, header FROM blocks WHERE height BETWEEN ? AND ?"
         rows = self._reader.rows(query, first, last)
-        return [(height, self._header(header).logs_bloom) for height, header in rows]
+        return [
+            (height, self._decode_header(header).logs_bloom) for height, header in rows
+        ]
 
     def put_body(self, height: int, digest: Hash32, block: bytes) -> None:
         """Store a block that this validator has voted for but that is not final yet, so
@@ -766,7 +795,7 @@ class SqliteBlockStore:
         if digest in self._bodies:
             return
         # A single statement needs no explicit transaction.
-        with translated(self._path):
+        with translate_sqlite_errors(self._path):
             self._writer.execute(
                 "INSERT OR IGNORE INTO bodies VALUES (?, ?, ?)", (digest, height, block)
             )
@@ -775,7 +804,7 @@ class SqliteBlockStore:
     def body(self, digest: Hash32) -> bytes | None:
         if digest not in self._bodies:
             return None
-        row = self._row("SELECT block FROM bodies WHERE digest = ?", digest)
+        row = self._fetch_row("SELECT block FROM bodies WHERE digest = ?", digest)
         return row[0] if row else None
 
     def put_evidence(self, evidence: Evidence) -> None:
@@ -797,7 +826,7 @@ class SqliteBlockStore:
 
     def close(self) -> None:
         """Close the files."""
-        self._opened.close()
+        self._exit_stack.close()
 
     def _read_signers(self) -> frozenset[Address]:
         rows = self._reader.rows("SELECT addresses FROM validator_sets")
@@ -805,42 +834,42 @@ class SqliteBlockStore:
         return frozenset(Address(joined[i : i + 20]) for i in range(0, len(joined), 20))
 
     def _read_receipts(self, height: int) -> tuple[bytes, ...] | None:
-        row = self._row("SELECT receipts FROM blocks WHERE height = ?", height)
+        row = self._fetch_row("SELECT receipts FROM blocks WHERE height = ?", height)
         if row is None:
             return None
-        with self._damage():
-            return unpack_receipts(row[0])
+        with self._report_corruption():
+            return decompress_receipts(row[0])
 
     def _height_in_meta(self, key: str) -> int:
-        row = self._row("SELECT value FROM meta WHERE key = ?", key)
+        row = self._fetch_row("SELECT value FROM meta WHERE key = ?", key)
         return int(row[0]) if row else 1
 
     def _meta(self, key: str) -> bytes:
-        row = self._row("SELECT value FROM meta WHERE key = ?", key)
+        row = self._fetch_row("SELECT value FROM meta WHERE key = ?", key)
         if row is None:
             raise StorageFailed(f"{self._path} was not made completely: no {key}")
         return bytes(row[0])
 
-    def _row(self, query: str, *arguments: object) -> tuple[Any, ...] | None:
+    def _fetch_row(self, query: str, *arguments: object) -> tuple[Any, ...] | None:
         rows = self._reader.rows(query, *arguments)
         return rows[0] if rows else None
 
-    def _one(self, query: str, *arguments: object) -> StoredBlock | None:
-        row = self._row(query, *arguments)
-        return None if row is None else self._stored(row)
+    def _fetch_block(self, query: str, *arguments: object) -> StoredBlock | None:
+        row = self._fetch_row(query, *arguments)
+        return None if row is None else self._to_stored_block(row)
 
-    def _stored(self, row: tuple[Any, ...]) -> StoredBlock:
+    def _to_stored_block(self, row: tuple[Any, ...]) -> StoredBlock:
         height, digest, header, block, certificate = row
-        with self._damage():
-            _, block = unpack(header, block, self._first)
+        with self._report_corruption():
+            _, block = decompress_block(header, block, self._first_header)
         return StoredBlock(height, digest, block, certificate)
 
-    def _header(self, stored: bytes) -> Header:
-        with self._damage():
-            return Header.decode(unpack_header(stored, self._first))
+    def _decode_header(self, stored: bytes) -> Header:
+        with self._report_corruption():
+            return Header.decode(decompress_header(stored, self._first_header))
 
     @contextmanager
-    def _damage(self) -> Iterator[None]:
+    def _report_corruption(self) -> Iterator[None]:
         """Report decoding errors as corruption of the file."""
         try:
             yield

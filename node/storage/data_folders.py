@@ -28,7 +28,7 @@ def validate_replaceable(folder: Path) -> None:
             f"{folder} is a link to {folder.readlink()}, which does not exist: mount "
             "its disk or create that directory"
         )
-    for entry in _data_in(folder):
+    for entry in _data_entries(folder):
         if entry.is_symlink() or entry.is_mount():
             raise StorageFailed(
                 f"{entry} is a link or a mount point, and cannot be replaced: link or "
@@ -36,7 +36,7 @@ def validate_replaceable(folder: Path) -> None:
             )
 
 
-def set_aside(folder: Path, label: str) -> Path | None:
+def move_data_aside(folder: Path, label: str) -> Path | None:
     """Move the node's data out of `folder`, and return where it is now. Return None if
     there was no data. This is safe to repeat after a crash.
 
@@ -44,19 +44,19 @@ def set_aside(folder: Path, label: str) -> Path | None:
     folder is a link or a mount point. A number is appended if that name is taken.
     """
     outgoing = folder / f"{folder.name}.outgoing"
-    for entry in _data_in(folder):
+    for entry in _data_entries(folder):
         outgoing.mkdir(exist_ok=True)
         entry.rename(outgoing / entry.name)
     if not outgoing.exists():
         return None
     SYSTEM_FILES.sync_folder(outgoing)
-    kept = _rename_outgoing(outgoing, f"{folder.name}.{label}")
-    SYSTEM_FILES.sync_folder(kept.parent)
+    backup_path = _rename_outgoing(outgoing, f"{folder.name}.{label}")
+    SYSTEM_FILES.sync_folder(backup_path.parent)
     SYSTEM_FILES.sync_folder(folder)
-    return kept
+    return backup_path
 
 
-def move_in(source: Path, folder: Path) -> None:
+def move_data_into(source: Path, folder: Path) -> None:
     """Durably move everything in `source` into `folder`, and remove `source`."""
     folder.mkdir(exist_ok=True)
     for entry in sorted(source.iterdir()):
@@ -68,7 +68,7 @@ def move_in(source: Path, folder: Path) -> None:
 def delete_data(directory: Path) -> None:
     """Delete the blocks and the state of the node in `directory`."""
     for name in DATA_PREFIXES:
-        for entry in _data_in(directory / name):
+        for entry in _data_entries(directory / name):
             if entry.is_dir():
                 shutil.rmtree(entry)
             else:
@@ -93,7 +93,7 @@ def _unused_path(path: Path) -> Path:
     return next(candidate for candidate in paths if not os.path.lexists(candidate))
 
 
-def _data_in(folder: Path) -> list[Path]:
+def _data_entries(folder: Path) -> list[Path]:
     prefixes = DATA_PREFIXES[folder.name]
     entries = folder.iterdir() if folder.is_dir() else ()
     return sorted(entry for entry in entries if entry.name.startswith(prefixes))

@@ -38,8 +38,8 @@ from chandlery.node.storage.block_store import (
 )
 from chandlery.node.storage.data_folders import (
     delete_data,
-    move_in,
-    set_aside,
+    move_data_aside,
+    move_data_into,
     validate_replaceable,
 )
 from chandlery.node.storage.keystore import UNUSED_KEY_FILE, is_key_unused
@@ -53,15 +53,15 @@ from chandlery.node.storage.log_recovery import (
     surviving_votes,
 )
 from chandlery.node.storage.safety_log import (
-    Binding,
     FileSafetyLog,
+    SafetyLogBinding,
     SafetyLogCorrupt,
-    scan,
+    scan_safety_log,
 )
 from chandlery.node.storage.system import SYSTEM_FILES
 
 
-def _keep(_: Path) -> None:
+def _noop_migration(_: Path) -> None:
     """Do nothing. This migration is used when a new directory format needs no change to
     the existing files.
     """
@@ -70,18 +70,18 @@ def _keep(_: Path) -> None:
 VERSION = 2
 # The migration under key n upgrades directory format n to n + 1. It must be safe to
 # repeat after a crash. Format 2 adds compressed block rows, which older releases cannot
-# read (see `block_store.pack`).
-MIGRATIONS: Mapping[int, Callable[[Path], None]] = {1: _keep}
+# read (see `block_store.compress_block`).
+MIGRATIONS: Mapping[int, Callable[[Path], None]] = {1: _noop_migration}
 
 
-RETURNING = "returning"
-RETURNING_TEXT = (
+LOST_LOG_MARKER = "returning"
+LOST_LOG_MARKER_TEXT = (
     "The safety log of this validator was lost. The node follows the chain, and signs\n"
     "again by itself once the others have made blocks without it. Leave this file.\n"
 )
-STAGING = "blocks.restoring"
-COMMITTED = "blocks.restored"
-REPLACED = ("blocks", "state")
+RESTORE_STAGING_FOLDER = "blocks.restoring"
+RESTORE_COMMITTED_FOLDER = "blocks.restored"
+RESTORED_FOLDERS = ("blocks", "state")
 
 
 class DirectoryInUse(Exception):
@@ -110,9 +110,9 @@ class StateDirectory:
         """Initialise a node directory with a VERSION file, an empty block store and an
         empty safety log. The safety log records the messages that the validator signs.
 
-        Set `is_returning` if the validator has signed before and has lost its safety
-        log. The marker file `returning` is then written instead of a new log. Raises
-        StorageFailed if the directory is already initialised.
+        Set `is_returning` if the validator has signed before and has lost its
+        safety log. The marker file `returning` is then written instead of a new log.
+        Raises StorageFailed if the directory is already initialised.
         """
         if (path / "blocks" / BLOCKS_FILE).exists():
             raise StorageFailed(f"{path} is a node's directory already")
@@ -120,9 +120,9 @@ class StateDirectory:
         identity = secrets.token_bytes(IDENTITY_BYTES)
         SqliteBlockStore.create(path / "blocks", genesis_hash, identity)
         if is_returning:
-            (path / RETURNING).write_text(RETURNING_TEXT)
+            (path / LOST_LOG_MARKER).write_text(LOST_LOG_MARKER_TEXT)
         else:
-            binding = Binding(identity, validator, genesis_hash)
+            binding = SafetyLogBinding(identity, validator, genesis_hash)
             FileSafetyLog.create(path / SAFETY_LOG, binding)
         for folder in ("state", "logs"):
             (path / folder).mkdir(exist_ok=True)
@@ -138,15 +138,15 @@ class StateDirectory:
         """Lock the directory and migrate it to the current format. Raises StorageFailed
         or DirectoryInUse.
         """
-        found = _read_version(path)
-        if found > version:
+        stored_version = _read_version(path)
+        if stored_version > version:
             raise StorageFailed(
-                f"{path} was written by a newer version (layout {found}, this program "
-                f"reads up to {version}); upgrade chandlery"
+                f"{path} was written by a newer version (layout {stored_version}, this "
+                f"program reads up to {version}); upgrade chandlery"
             )
         lock = _acquire(path / "LOCK")
         try:
-            for step in range(found, version):
+            for step in range(stored_version, version):
                 if step not in migrations:
                     raise StorageFailed(f"{path} has layout {step}, too old to migrate")
                 migrations[step](path)
@@ -167,19 +167,22 @@ class StateDirectory:
         """The directory for log files."""
         return self.path / "logs"
 
-    def adopt(self, staged: Path, distrust_log: bool) -> list[Path]:
+    def install_restored_data(self, staged: Path, distrust_log: bool) -> list[Path]:
         """Atomically replace the node's blocks and state with those in `staged`. If
         `staged` has no state, the node keeps its own. Return the folders to which the
         previous data was moved.
         """
         if distrust_log:
-            (staged / RETURNING).touch()
-        for name in REPLACED:
+            (staged / LOST_LOG_MARKER).touch()
+        for name in RESTORED_FOLDERS:
             if (staged / name).exists():
-                for path in (*_files(staged / name), (staged / name).resolve().parent):
-                    _sync(path)
-        _sync(staged)
-        staged.rename(self.path / COMMITTED)
+                for path in (
+                    *_walk_files(staged / name),
+                    (staged / name).resolve().parent,
+                ):
+                    _fsync_path(path)
+        _fsync_path(staged)
+        staged.rename(self.path / RESTORE_COMMITTED_FOLDER)
         SYSTEM_FILES.sync_folder(self.path)
         return _complete_restore(self.path)
 
@@ -205,7 +208,7 @@ class StateDirectory:
         votes = read_votes(self.path / DISTRUSTED_LOG, genesis_hash, validator)
         return votes if votes.can_sign else SafetyState()
 
-    def follow_genesis(self, genesis_hash: Hash32, validator: Address) -> None:
+    def reset_for_genesis(self, genesis_hash: Hash32, validator: Address) -> None:
         """Reinitialise the directory for a different genesis block. Do nothing if the
         node has already stored a block or signed a message. Raises StorageFailed.
         """
@@ -215,7 +218,7 @@ class StateDirectory:
                 return
         log = self.path / SAFETY_LOG
         with closing(
-            FileSafetyLog(log, Binding(identity, validator, former))
+            FileSafetyLog(log, SafetyLogBinding(identity, validator, former))
         ) as safety:
             if safety.load() != SafetyState():
                 return
@@ -234,7 +237,7 @@ class StateDirectory:
         signing, and the log's `refusal` attribute says why.
         """
         store = SqliteBlockStore.open(self.path / "blocks", genesis_hash)
-        binding = Binding(store.identity, validator, genesis_hash)
+        binding = SafetyLogBinding(store.identity, validator, genesis_hash)
         try:
             return store, FileSafetyLog(self.path / SAFETY_LOG, binding)
         except BaseException:
@@ -261,22 +264,24 @@ class StateDirectory:
             SqliteBlockStore.open(self.path / "blocks", genesis_hash)
         ) as store:
             head = store.head()
-            binding = Binding(store.identity, validator, genesis_hash)
-        known = surviving_votes(self.path, binding)
-        state = resumed_state(known, head.height if head else 0, above)
+            binding = SafetyLogBinding(store.identity, validator, genesis_hash)
+        known_votes = surviving_votes(self.path, binding)
+        state = resumed_state(known_votes, head.height if head else 0, above)
         return state.sign_above, self.replace_safety_log(binding, state, stamp)
 
     def replace_safety_log(
-        self, binding: Binding, state: SafetyState, stamp: str
+        self, binding: SafetyLogBinding, state: SafetyState, stamp: str
     ) -> Path | None:
         """Let the validator sign again, with a new safety log that contains `state`.
         Return the old log's new path, which ends in `stamp`.
         """
-        kept = install_log(self.path, binding, state, stamp)
-        (self.path / RETURNING).unlink(missing_ok=True)
-        return kept
+        backup_path = install_log(self.path, binding, state, stamp)
+        (self.path / LOST_LOG_MARKER).unlink(missing_ok=True)
+        return backup_path
 
-    def begin_again(self, genesis_hash: Hash32, validator: Address) -> Path | None:
+    def reset_block_store(
+        self, genesis_hash: Hash32, validator: Address
+    ) -> Path | None:
         """Replace a damaged block store with an empty one. Return the new path of the
         old store, or None if there was no store.
 
@@ -285,21 +290,21 @@ class StateDirectory:
         damaged, the marker file `returning` is written. The marker makes the validator
         wait before it signs again.
         """
-        for name in REPLACED:
+        for name in RESTORED_FOLDERS:
             validate_replaceable(self.path / name)
-        kept = set_aside(self.path / "blocks", "damaged")
+        backup_path = move_data_aside(self.path / "blocks", "damaged")
         # The state does not match an empty block store. It is not deleted, because it
         # cannot be rebuilt if all peers have pruned their old blocks.
-        set_aside(self.state, "damaged")
+        move_data_aside(self.state, "damaged")
         self.state.mkdir(exist_ok=True)
-        identity = self._identity_of_log(genesis_hash, validator)
+        identity = self._store_id_from_safety_log(genesis_hash, validator)
         if identity is None:
-            (self.path / RETURNING).write_text(RETURNING_TEXT)
+            (self.path / LOST_LOG_MARKER).write_text(LOST_LOG_MARKER_TEXT)
             identity = secrets.token_bytes(IDENTITY_BYTES)
         SqliteBlockStore.create(self.path / "blocks", genesis_hash, identity)
-        return kept
+        return backup_path
 
-    def _identity_of_log(
+    def _store_id_from_safety_log(
         self, genesis_hash: Hash32, validator: Address
     ) -> bytes | None:
         """Return the block store's id as recorded in the safety log (the validator's
@@ -310,13 +315,16 @@ class StateDirectory:
         """
         log = self.path / SAFETY_LOG
         try:
-            found = scan(log.read_bytes(), str(log)).binding
+            log_binding = scan_safety_log(log.read_bytes(), str(log)).binding
         except FileNotFoundError:
             return None
         except SafetyLogCorrupt:
-            found = None
-        if found and (found.validator, found.genesis_hash) == (validator, genesis_hash):
-            return found.identity
+            log_binding = None
+        if log_binding and (log_binding.validator, log_binding.genesis_hash) == (
+            validator,
+            genesis_hash,
+        ):
+            return log_binding.identity
         log.replace(log.with_name(f"{SAFETY_LOG}.damaged"))
         return None
 
@@ -324,22 +332,22 @@ class StateDirectory:
         """Release the directory's lock. If running as root, first change the owner of
         root-owned files to the directory's owner.
         """
-        give_to_owner(self.path)
+        chown_to_directory_owner(self.path)
         os.close(self._lock)
 
 
-def is_returning(path: Path) -> bool:
+def has_lost_log_marker(path: Path) -> bool:
     """Return whether the validator has lost its record of signed messages and is
     waiting until it can safely sign again.
     """
-    return (path / RETURNING).exists()
+    return (path / LOST_LOG_MARKER).exists()
 
 
 def may_have_signed(path: Path) -> bool:
     """Return whether the directory's key may have signed messages that the directory
     has no record of. That holds for every key that was not generated for this node.
     """
-    return is_returning(path) or not (
+    return has_lost_log_marker(path) or not (
         (path / "VERSION").exists() or is_key_unused(path)
     )
 
@@ -352,25 +360,28 @@ def staging_folder(directory: Path) -> Iterator[Path]:
     Unless the restore is committed, all folders that were created for it are removed
     afterwards. Raises DirectoryInUse and StorageFailed.
     """
-    if (directory / COMMITTED).exists():
+    if (directory / RESTORE_COMMITTED_FOLDER).exists():
         StateDirectory.open(directory).close()
-    folder, targets = directory / STAGING, [directory / name for name in REPLACED]
+    folder, targets = (
+        directory / RESTORE_STAGING_FOLDER,
+        [directory / name for name in RESTORED_FOLDERS],
+    )
     for target in targets:
         validate_replaceable(target)
     created = [path for path in (*targets, *folder.parents) if not path.exists()]
     folder.mkdir(parents=True, exist_ok=True)
     lock = _acquire(folder / "LOCK")
     try:
-        (folder / RETURNING).unlink(missing_ok=True)
-        for name in REPLACED:
-            unstage(folder, name)  # Remove leftovers of an interrupted restore.
-            _incoming(directory, name).mkdir(parents=True)
-            (folder / name).symlink_to(_incoming(Path(".."), name))
+        (folder / LOST_LOG_MARKER).unlink(missing_ok=True)
+        for name in RESTORED_FOLDERS:
+            delete_staged(folder, name)  # Remove leftovers of an interrupted restore.
+            _incoming_path(directory, name).mkdir(parents=True)
+            (folder / name).symlink_to(_incoming_path(Path(".."), name))
         yield folder
     finally:
         if folder.exists():
-            for name in REPLACED:
-                unstage(folder, name)
+            for name in RESTORED_FOLDERS:
+                delete_staged(folder, name)
             shutil.rmtree(folder)
             for path in created:
                 with suppress(OSError):  # The folder is in use by now.
@@ -378,16 +389,16 @@ def staging_folder(directory: Path) -> Iterator[Path]:
         os.close(lock)
 
 
-def unstage(folder: Path, name: str) -> None:
+def delete_staged(folder: Path, name: str) -> None:
     """Delete the `blocks` or `state` of a staging folder."""
-    for path in (folder / name, _incoming(folder.parent, name)):
+    for path in (folder / name, _incoming_path(folder.parent, name)):
         if path.is_symlink():
             path.unlink()
         elif path.exists():
             shutil.rmtree(path)
 
 
-def _incoming(directory: Path, name: str) -> Path:
+def _incoming_path(directory: Path, name: str) -> Path:
     return directory / name / f"{name}.incoming"
 
 
@@ -395,34 +406,34 @@ def _complete_restore(path: Path) -> list[Path]:
     """Move the data of a committed restore into place, if there is one, and return the
     folders that hold the previous data. This is safe to repeat after a crash.
     """
-    committed = path / COMMITTED
+    committed = path / RESTORE_COMMITTED_FOLDER
     if not committed.exists():
         return []
-    if (committed / RETURNING).exists():
+    if (committed / LOST_LOG_MARKER).exists():
         _distrust_safety_log(path)
-    kept = []
-    for name in REPLACED:
+    backup_paths = []
+    for name in RESTORED_FOLDERS:
         validate_replaceable(path / name)
         if (committed / name).exists():
             emptied = committed / f"{name}.emptied"
             if not emptied.exists():
-                kept.append(set_aside(path / name, "replaced"))
+                backup_paths.append(move_data_aside(path / name, "replaced"))
                 emptied.touch()
                 SYSTEM_FILES.sync_folder(committed)
-            move_in(committed / name, path / name)
+            move_data_into(committed / name, path / name)
     shutil.rmtree(committed)
     SYSTEM_FILES.sync_folder(path)
-    return [folder for folder in kept if folder]
+    return [folder for folder in backup_paths if folder]
 
 
 def _distrust_safety_log(path: Path) -> None:
     (path / UNUSED_KEY_FILE).unlink(missing_ok=True)
     distrust_log(path)
-    (path / RETURNING).write_text(RETURNING_TEXT)
+    (path / LOST_LOG_MARKER).write_text(LOST_LOG_MARKER_TEXT)
     SYSTEM_FILES.sync_folder(path)
 
 
-def _sync(path: Path) -> None:
+def _fsync_path(path: Path) -> None:
     file = os.open(path, os.O_RDONLY)
     try:
         os.fsync(file)
@@ -437,7 +448,7 @@ def check_not_in_use(directory: Path) -> None:
 
 
 @contextmanager
-def locked(directory: Path) -> Iterator[None]:
+def directory_lock(directory: Path) -> Iterator[None]:
     """Hold a node's lock without migrating its files. Raises StorageFailed or
     DirectoryInUse.
     """
@@ -473,7 +484,9 @@ def _read_version(path: Path) -> int:
     except FileNotFoundError:
         text = ""
     if not text.strip():
-        if (path / "blocks" / BLOCKS_FILE).exists() or (path / STAGING).exists():
+        if (path / "blocks" / BLOCKS_FILE).exists() or (
+            path / RESTORE_STAGING_FOLDER
+        ).exists():
             # The directory has node data, but its VERSION file is missing or empty.
             # Assume the oldest format, because repeating a migration is harmless.
             return 1
@@ -497,7 +510,7 @@ def _write_version(path: Path, version: int) -> None:
     SYSTEM_FILES.sync_folder(path)
 
 
-HALTED = "HALTED"
+HALTED_FILE = "HALTED"
 MAX_REASON_BYTES = 4_096
 
 
@@ -509,49 +522,59 @@ class Halted(Exception):
     exit_code = 3
 
 
-def halt(directory: Path, reason: str) -> None:
-    """Write the HALTED file, which stops the node from starting. Ignore I/O errors.
+def write_halt_marker(directory: Path, reason: str) -> None:
+    """Write the HALTED file, which stops the node from starting. Ignore I/O
+    errors.
 
-        halt(directory, reason)     # on exit
+        write_halt_marker(directory, reason)     # on exit
         check_not_halted(directory) # on start: raises Halted
 
     Use this when it is unsafe for the node to continue. An exit code alone is not
     enough, because Docker and Kubernetes would restart the node, and it would rejoin
     consensus immediately. The operator removes the file after investigating the cause.
     """
-    at = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
+    timestamp = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
     with suppress(OSError):
-        (directory / HALTED).write_text(f"{at}: {reason}\n", encoding="utf-8")
+        (directory / HALTED_FILE).write_text(
+            f"{timestamp}: {reason}\n", encoding="utf-8"
+        )
 
 
 def check_not_halted(directory: Path) -> None:
     """Raise Halted with the recorded reason if the HALTED marker exists."""
-    path = directory / HALTED
+    path = directory / HALTED_FILE
     try:
-        said = path.read_bytes()[:MAX_REASON_BYTES].decode(errors="replace").strip()
+        reason = path.read_bytes()[:MAX_REASON_BYTES].decode(errors="replace").strip()
     except FileNotFoundError:
         return
     raise Halted(
-        f"this node stopped because continuing would be unsafe ({said}). Once you "
+        f"this node stopped because continuing would be unsafe ({reason}). Once you "
         f"have found and fixed the cause, remove {path} and start again"
     )
 
 
-READ_ONLY = ("node.toml", "genesis.json", "key.json", "password", "shop.json", "tls")
+READ_ONLY_FILES = (
+    "node.toml",
+    "genesis.json",
+    "key.json",
+    "password",
+    "shop.json",
+    "tls",
+)
 """Files that a node only reads, so another user may own them."""
-WRITTEN = (
-    *("LOCK", "VERSION", SAFETY_LOG, RETURNING, "blocks", "state"),
+WRITABLE_PATHS = (
+    *("LOCK", "VERSION", SAFETY_LOG, LOST_LOG_MARKER, "blocks", "state"),
     *("pool.journal", "known_nodes"),
 )
 """The files and folders that a node must be able to write. The node must also be able
 to write their temporary copies, named NAME.new.
 
-`check_access` checks only the paths in this list and in READ_ONLY. It ignores other
-paths, such as `lost+found` or editor backups.
+`check_access` checks only the paths in this list and in READ_ONLY_FILES. It ignores
+other paths, such as `lost+found` or editor backups.
 """
 
 
-class FilesOfAnother(Exception):
+class WrongFileOwner(Exception):
     """A file in the node's directory belongs to another user, and the node cannot
     access it.
 
@@ -563,13 +586,13 @@ class FilesOfAnother(Exception):
     exit_code = 4
 
 
-def give_to_owner(directory: Path) -> None:
+def chown_to_directory_owner(directory: Path) -> None:
     """If running as root, transfer the root-owned files in the node's directory to the
     directory's owner.
 
     Root-owned files appear when a command is run with `sudo` or a folder is copied out
     of a container. The node's own user could not write those files, and `check_access`
-    would raise FilesOfAnother.
+    would raise WrongFileOwner.
     """
     if os.geteuid() != 0:
         return
@@ -577,26 +600,27 @@ def give_to_owner(directory: Path) -> None:
         owner = directory.stat()
         for path in _node_files(directory) if owner.st_uid else ():
             with suppress(OSError):  # The file may have been deleted meanwhile.
-                found = path.lstat()
-                is_linked = found.st_nlink > 1 and not path.is_dir()
-                if found.st_uid == 0 and not is_linked:
+                stat_result = path.lstat()
+                is_linked = stat_result.st_nlink > 1 and not path.is_dir()
+                if stat_result.st_uid == 0 and not is_linked:
                     os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 
 def check_access(directory: Path) -> None:
-    """Raise FilesOfAnother if a file that the node needs belongs to another user and
+    """Raise WrongFileOwner if a file that the node needs belongs to another user and
     the node cannot access it.
     """
-    own = os.geteuid()
-    for path in _node_files(directory) if own else ():
+    own_uid = os.geteuid()
+    for path in _node_files(directory) if own_uid else ():
         try:
             owner = path.stat().st_uid
         except OSError:
             continue  # The file was deleted meanwhile, or is a dangling symlink.
-        if owner != own and not os.access(path, _needed(path, directory)):
-            raise FilesOfAnother(
-                f"{path} belongs to {_name(owner)}, and {_name(own)}, who runs this "
-                f"node, may not use it: sudo chown -R {own}:{os.getegid()} "
+        if owner != own_uid and not os.access(path, _required_access(path, directory)):
+            raise WrongFileOwner(
+                f"{path} belongs to {_user_name(owner)}, and {_user_name(own_uid)}, "
+                "who runs this "
+                f"node, may not use it: sudo chown -R {own_uid}:{os.getegid()} "
                 f"{quote(str(directory.absolute()))}"
             )
 
@@ -607,29 +631,29 @@ def _node_files(directory: Path) -> Iterator[Path]:
     A link is followed only to a folder that the node's owner owns. Otherwise a link
     could make root give away any files.
     """
-    yield from _files(directory)
-    for link in (directory / name for name in REPLACED):
+    yield from _walk_files(directory)
+    for link in (directory / name for name in RESTORED_FOLDERS):
         is_linked = os.path.islink(link) and os.path.isdir(link)
         if is_linked and link.stat().st_uid == directory.stat().st_uid:
-            yield from _files(link)
+            yield from _walk_files(link)
 
 
-def _files(directory: Path) -> Iterator[Path]:
+def _walk_files(directory: Path) -> Iterator[Path]:
     """Yield the directory and everything in it, recursively."""
     yield directory
     for folder, names, files in os.walk(directory):
         yield from (Path(folder, name) for name in (*names, *files))
 
 
-def _needed(path: Path, directory: Path) -> int:
+def _required_access(path: Path, directory: Path) -> int:
     """Return the `os.access` permissions that a node needs for a path."""
-    inside = path.relative_to(directory).parts
-    if not inside or inside[0].removesuffix(".new") in WRITTEN:
+    relative_parts = path.relative_to(directory).parts
+    if not relative_parts or relative_parts[0].removesuffix(".new") in WRITABLE_PATHS:
         return os.R_OK | os.W_OK
-    return os.R_OK if inside[0] in READ_ONLY else os.F_OK
+    return os.R_OK if relative_parts[0] in READ_ONLY_FILES else os.F_OK
 
 
-def _name(user: int) -> str:
+def _user_name(user: int) -> str:
     try:
         return pwd.getpwuid(user).pw_name
     except KeyError:

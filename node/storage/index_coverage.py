@@ -16,7 +16,7 @@ INSERT INTO coverage VALUES (1, 0, zeroblob(32));
 """
 
 
-class Coverage(NamedTuple):
+class IndexCoverage(NamedTuple):
     """The first and last height that an index covers, and the last block's hash."""
 
     first: int = 1
@@ -24,7 +24,7 @@ class Coverage(NamedTuple):
     digest: Hash32 = ZERO_HASH
 
     @classmethod
-    def load(cls, connection: Connection) -> "Coverage":
+    def load(cls, connection: Connection) -> "IndexCoverage":
         """Read an index's coverage. Raises sqlite3.Error."""
         return cls(*connection.execute("SELECT * FROM coverage").fetchone())
 
@@ -32,7 +32,9 @@ class Coverage(NamedTuple):
         """Write the coverage, in the transaction that changes the index's entries."""
         connection.execute("UPDATE coverage SET first = ?, last = ?, digest = ?", self)
 
-    def mismatch(self, oldest: int, height_of: Callable[[Hash32], int | None]) -> str:
+    def mismatch_reason(
+        self, oldest: int, height_of: Callable[[Hash32], int | None]
+    ) -> str:
         """Return why the index does not match a block store, or "" if it does.
 
         One hash is enough, because it commits to all earlier blocks.

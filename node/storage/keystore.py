@@ -11,9 +11,9 @@ import secrets
 from collections.abc import Iterator
 from pathlib import Path
 
-from chandlery.common.documents import Unreadable, parse_json, read_bytes
+from chandlery.common.documents import UnreadableInputError, parse_json, read_bytes
 from chandlery.common.keystore import encrypt, read_key
-from chandlery.common.passwords import VARIABLE as PASSWORD_VARIABLE
+from chandlery.common.passwords import PASSWORD_ENV_VAR as PASSWORD_VARIABLE
 from chandlery.common.passwords import from_environment, from_file
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, address
@@ -76,7 +76,7 @@ def is_key_unused(directory: Path) -> bool:
 def load_node_key(directory: Path) -> PrivateKey:
     """Load the key of a node directory. Raises KeyFileError."""
     path = directory / KEY_FILE
-    _must_exist(path)
+    _require_file(path)
     try:
         return load_key(path, directory / PASSWORD_FILE)
     except KeyFileError as error:
@@ -92,10 +92,12 @@ def node_address(directory: Path) -> Address:
     omit. Raises KeyFileError.
     """
     path = directory / KEY_FILE
-    _must_exist(path)
+    _require_file(path)
     try:
-        stated = parse_json(read_bytes(path, private=True), str(path))["address"]
-        return address(bytes.fromhex(stated.removeprefix("0x")))
+        stored_address = parse_json(read_bytes(path, private=True), str(path))[
+            "address"
+        ]
+        return address(bytes.fromhex(stored_address.removeprefix("0x")))
     except (ValueError, KeyError, TypeError, AttributeError):
         return load_node_key(directory).address
 
@@ -104,23 +106,23 @@ def load_key(path: Path, password_path: Path | None = None) -> PrivateKey:
     """Load and decrypt a key file. Raises KeyFileError."""
 
     def passwords() -> Iterator[bytes]:
-        given = from_environment()
-        yield from given or ()
+        env_password = from_environment()
+        yield from env_password or ()
         # Try the password file even if the environment variable is set. The variable
         # may hold the password of another node's key.
         if password_path is not None and password_path.exists():
             yield from from_file(password_path)
-        elif given is None:
+        elif env_password is None:
             raise KeyFileError(f"no password for {path}: set {PASSWORD_VARIABLE}")
 
-    _must_exist(path)
+    _require_file(path)
     try:
         return PrivateKey(read_key(path, passwords))
-    except Unreadable as error:
+    except UnreadableInputError as error:
         raise KeyFileError(str(error)) from None
 
 
-def _must_exist(path: Path) -> None:
+def _require_file(path: Path) -> None:
     if not path.exists():
         raise KeyFileError(
             f"{path} is missing: restore it from your copy, or make a new node with "

@@ -1,7 +1,7 @@
 """An index of event logs by address and topic, derived from the stored blocks.
 
     index = LogIndex(directory / "blocks", store)
-    while index.extend(): ...                      # on one thread, in the background
+    while index.index_next_batch(): ...  # on one thread, in the background
     for height in index.heights(addresses, topics, first, last): ...   # on any thread
 
 A query returns the blocks that may have a matching log, and the caller reads those
@@ -25,31 +25,31 @@ from chandlery.node.chain.block import BLOOM_BYTES
 from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.storage.block_store import (
     FileDamaged,
-    Reader,
     SqliteBlockStore,
+    SqliteReader,
     connect,
     discard_index,
     prepare_index,
     transaction,
-    translated,
+    translate_sqlite_errors,
 )
-from chandlery.node.storage.index_coverage import Coverage
+from chandlery.node.storage.index_coverage import IndexCoverage
 
 FILE = "logs.db"
 SCHEMA = "CREATE TABLE logs (entry INTEGER PRIMARY KEY);"
 HEIGHT_BITS = 32
 HEIGHT_MASK = (1 << HEIGHT_BITS) - 1
 KEY_MASK = (1 << 31) - 1
-ANY_LOG = 0
+ANY_LOG_KEY = 0
 """A special index key that lists every block with at least one log. It is used for
 queries that name no address or topic.
 """
 STEP_BLOCKS = 5_000
 STEP_ENTRIES = 100_000
 """Approximate limits on the number of blocks and of index rows that one call of
-`extend` processes.
+`index_next_batch` processes.
 """
-PAGE = 64
+PAGE_SIZE = 64
 """Number of block heights to read from the index in one SQL query, per address or
 topic.
 """
@@ -66,20 +66,20 @@ class LogIndex:
         self._is_damaged = False
         self.height = 0
         """The number of the last indexed block."""
-        self._saved = Coverage()
+        self._saved_coverage = IndexCoverage()
         """The coverage that is recorded on disk, which may end below `height`."""
         try:
             self._open()
         except (StorageFailed, sqlite3.Error) as error:
-            self._replace(error)
+            self._recreate(error)
 
-    def extend(self) -> bool:
+    def index_next_batch(self) -> bool:
         """Index the next batch of blocks, and return whether more blocks remain to be
         indexed. Raises StorageFailed.
         """
         if self._is_damaged:
             self.close()
-            self._replace("a read or write found it damaged")
+            self._recreate("a read or write found it damaged")
         head = self._store.head()
         first = max(self.height + 1, self._store.oldest)
         if head is None or first > head.height:
@@ -87,28 +87,28 @@ class LogIndex:
         last = min(head.height, first + STEP_BLOCKS - 1)
         entries: list[int] = []
         for height in self._store.heights_with_transactions(first, last):
-            entries += entries_of(height, self._store.receipts(height) or ())
+            entries += index_entries(height, self._store.receipts(height) or ())
             if len(entries) >= STEP_ENTRIES:
                 last = height
                 break
         # If the blocks had no logs, save the indexed height only once every STEP_BLOCKS
         # blocks, so that an idle chain seldom writes to disk. A pruned block cannot be
         # checked at startup, so the saved height must also stay ahead of pruning.
-        is_due = last - self._saved.last >= STEP_BLOCKS
-        is_pruned = 0 < self._saved.last < self._store.oldest
+        is_due = last - self._saved_coverage.last >= STEP_BLOCKS
+        is_pruned = 0 < self._saved_coverage.last < self._store.oldest
         if (entries or is_due or is_pruned) and (header := self._store.header_at(last)):
             insert = "INSERT OR IGNORE INTO logs SELECT value FROM json_each(?)"
-            self._write(insert, entries, Coverage(last=last, digest=header.digest))
+            self._write(insert, entries, IndexCoverage(last=last, digest=header.digest))
         self.height = last
         return last < head.height or self._is_damaged
 
     def remove(self, entries: list[int]) -> None:
         """Delete the index rows of pruned blocks. `entries` are the rows as
-        `entries_of` computes them. Raises StorageFailed.
+        `index_entries` computes them. Raises StorageFailed.
         """
         if entries:
             delete = "DELETE FROM logs WHERE entry IN (SELECT value FROM json_each(?))"
-            self._write(delete, entries, self._saved)
+            self._write(delete, entries, self._saved_coverage)
 
     def heights(
         self,
@@ -130,13 +130,15 @@ class LogIndex:
         ]
         while first <= (indexed := min(last, self.height)) and not self._is_damaged:
             try:
-                found, reached = self._page(groups or [{ANY_LOG}], first, indexed)
+                matched_heights, reached = self._next_page(
+                    groups or [{ANY_LOG_KEY}], first, indexed
+                )
             except FileDamaged:
                 self._is_damaged = True
                 break
             if self.height < reached:  # The index was reset during this query.
                 break
-            yield from found
+            yield from matched_heights
             first = reached + 1
         for start in range(first, last + 1, STEP_BLOCKS):
             end = min(last, start + STEP_BLOCKS - 1)
@@ -146,7 +148,7 @@ class LogIndex:
         """Close the file."""
         self._opened.close()
 
-    def _page(
+    def _next_page(
         self, groups: list[set[int]], first: int, last: int
     ) -> tuple[list[int], int]:
         """Return the next batch of matching block heights, and the last height that was
@@ -158,31 +160,35 @@ class LogIndex:
         blocks in the other groups. A very common address or topic therefore does not
         cost one row read per block.
         """
-        pages = [self._listed(keys, first, last) for keys in groups]
+        pages = [self._heights_for_keys(keys, first, last) for keys in groups]
         heights, reached = max(pages, key=lambda page: (page[1], -len(page[0])))
         query = "SELECT entry FROM logs WHERE entry IN (SELECT value FROM json_each(?))"
         for keys in groups if len(groups) > 1 else ():
-            wanted = [key << HEIGHT_BITS | at for key in keys for at in heights]
-            rows = self._reader.rows(query, _json(wanted))
+            row_keys = [key << HEIGHT_BITS | at for key in keys for at in heights]
+            rows = self._reader.rows(query, _json(row_keys))
             heights = {entry & HEIGHT_MASK for (entry,) in rows}
         return sorted(heights), reached
 
-    def _listed(self, keys: set[int], first: int, last: int) -> tuple[set[int], int]:
+    def _heights_for_keys(
+        self, keys: set[int], first: int, last: int
+    ) -> tuple[set[int], int]:
         """Return the lowest block heights that the index lists under any of `keys`, and
-        the last height that was searched. At most PAGE heights are returned.
+        the last height that was searched. At most PAGE_SIZE heights are returned.
         """
         query = "SELECT entry FROM logs WHERE entry BETWEEN ? AND ? ORDER BY 1 LIMIT ?"
         heights: set[int] = set()
         for key in keys:
             base = key << HEIGHT_BITS
-            rows = self._reader.rows(query, base | first, base | last, PAGE)
+            rows = self._reader.rows(query, base | first, base | last, PAGE_SIZE)
             heights.update(entry & HEIGHT_MASK for (entry,) in rows)
-            if len(heights) >= PAGE:
-                ordered = sorted(heights)[:PAGE]
+            if len(heights) >= PAGE_SIZE:
+                ordered = sorted(heights)[:PAGE_SIZE]
                 heights, last = set(ordered), ordered[-1]
         return heights, last
 
-    def _write(self, statement: str, entries: list[int], covered: Coverage) -> None:
+    def _write(
+        self, statement: str, entries: list[int], covered: IndexCoverage
+    ) -> None:
         """Insert or delete index rows with `statement`, and save the coverage.
 
         All rows go into one SQL statement, because Python must reacquire the GIL after
@@ -194,26 +200,32 @@ class LogIndex:
                 covered._replace(first=self._store.oldest).save(self._writer)
         except FileDamaged:
             self._is_damaged = True
-        self._saved = covered
+        self._saved_coverage = covered
 
     def _open(self) -> None:
-        with translated(self._path), ExitStack() as opened:
-            self._writer = opened.enter_context(closing(connect(self._path, "NORMAL")))
+        with translate_sqlite_errors(self._path), ExitStack() as exit_stack:
+            self._writer = exit_stack.enter_context(
+                closing(connect(self._path, "NORMAL"))
+            )
             coverage = prepare_index(self._writer, self._path, SCHEMA)
-            if reason := coverage.mismatch(self._store.oldest, self._store.height_of):
+            if reason := coverage.mismatch_reason(
+                self._store.oldest, self._store.height_of
+            ):
                 raise StorageFailed(reason)
-            self._reader = opened.enter_context(closing(Reader(self._path, "NORMAL")))
-            self._opened = opened.pop_all()
-        self.height, self._saved = coverage.last, coverage
+            self._reader = exit_stack.enter_context(
+                closing(SqliteReader(self._path, "NORMAL"))
+            )
+            self._opened = exit_stack.pop_all()
+        self.height, self._saved_coverage = coverage.last, coverage
 
-    def _replace(self, cause: object) -> None:
+    def _recreate(self, cause: object) -> None:
         self.height = 0
         discard_index(self._path, cause)
         self._open()
         self._is_damaged = False
 
 
-def entries_of(height: int, receipts: Iterable[bytes]) -> list[int]:
+def index_entries(height: int, receipts: Iterable[bytes]) -> list[int]:
     """Return the index rows for a block's encoded receipts.
 
     The RLP is scanned without validation, which is several times faster than decoding
@@ -222,30 +234,30 @@ def entries_of(height: int, receipts: Iterable[bytes]) -> list[int]:
     keys = set()
     for raw in receipts:
         # Skip the receipt's type byte and status.
-        at = _payload(raw, int(raw[0] < 0xC0))[0] + 1
+        offset = _rlp_payload_span(raw, int(raw[0] < 0xC0))[0] + 1
         # Skip the cumulative gas and the Bloom filter.
-        at = _payload(raw, at)[1] + 3 + BLOOM_BYTES
-        at, end = _payload(raw, at)
-        while at < end:
-            start, at = _payload(raw, at)
-            keys.add(ANY_LOG)
+        offset = _rlp_payload_span(raw, offset)[1] + 3 + BLOOM_BYTES
+        offset, end = _rlp_payload_span(raw, offset)
+        while offset < end:
+            start, offset = _rlp_payload_span(raw, offset)
+            keys.add(ANY_LOG_KEY)
             keys.add(crc32(raw[start + 1 : start + 21]) & KEY_MASK)
-            first, last = _payload(raw, start + 21)
+            first, last = _rlp_payload_span(raw, start + 21)
             for position, topic in enumerate(range(first + 1, last, 33), 1):
                 keys.add(crc32(raw[topic : topic + 32], position) & KEY_MASK)
     return [key << HEIGHT_BITS | height for key in keys]
 
 
-def _payload(raw: bytes, at: int) -> tuple[int, int]:
+def _rlp_payload_span(raw: bytes, offset: int) -> tuple[int, int]:
     """Return the start and end of the payload of the RLP item at an offset."""
-    first = raw[at]
+    first = raw[offset]
     if first < 0x80:
-        return at, at + 1
+        return offset, offset + 1
     size = first & 0x3F
     if size < 56:
-        return at + 1, at + 1 + size
-    start = at + size - 54
-    return start, start + int.from_bytes(raw[at + 1 : start], "big")
+        return offset + 1, offset + 1 + size
+    start = offset + size - 54
+    return start, start + int.from_bytes(raw[offset + 1 : start], "big")
 
 
 def _json(numbers: list[int]) -> str:

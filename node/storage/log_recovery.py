@@ -1,11 +1,12 @@
 """Replaces a safety log that is lost or outdated, so that its validator can sign again.
 
     votes = surviving_votes(folder, binding)
-    state = plan_recovery(NodeFacts(name, address, height, votes), validators, above)
+    node = NodeRecoveryInfo(name, address, height, votes)
+    state = plan_recovery(node, validators, above)
     install_log(folder, binding, state, stamp)
 
-The decisions are pure functions, and files are accessed through `Files`, so all of this
-also runs on a simulated disk.
+The decisions are pure functions, and files are accessed through `FileSystem`, so all of
+this also runs on a simulated disk.
 """
 
 from collections.abc import Sequence
@@ -13,24 +14,24 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from chandlery.node.chain.validators import faulty_max
+from chandlery.node.chain.validators import max_faulty
 from chandlery.node.consensus.safety import SafetyState
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.storage.safety_log import (
-    Binding,
     FileSafetyLog,
+    SafetyLogBinding,
     SafetyLogCorrupt,
-    scan,
-    state_of,
+    decode_safety_state,
+    scan_safety_log,
 )
-from chandlery.node.storage.system import SYSTEM_FILES, Files
+from chandlery.node.storage.system import SYSTEM_FILES, FileSystem
 
 SAFETY_LOG = "safety.log"
 DISTRUSTED_LOG = f"{SAFETY_LOG}.before-restore"
 """The name of the safety log after a restore. Its votes still bind the validator, but
 it may lack the most recent ones.
 """
-FROM_NEWEST = (
+RESTORE_FROM_NEWEST_HINT = (
     "Stop all nodes, restore this one from a snapshot of the node that has the newest "
     "block, and run again with --above and that block's height"
 )
@@ -45,7 +46,7 @@ class RecoveryRefused(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class NodeFacts:
+class NodeRecoveryInfo:
     """What a node's directory contains: the height of its newest block, its votes, and
     the hashes of the blocks that it has prepared but that are not final.
     """
@@ -74,10 +75,10 @@ def resumed_state(known: SafetyState, stored: int, above: int | None) -> SafetyS
 
 
 def plan_recovery(
-    node: NodeFacts,
+    node: NodeRecoveryInfo,
     validators: Sequence[Address],
     above: int | None,
-    others: Sequence[NodeFacts] = (),
+    others: Sequence[NodeRecoveryInfo] = (),
     discard: bool = False,
 ) -> SafetyState:
     """Return the contents of the log that `chandlery recover` writes, or raise
@@ -86,10 +87,10 @@ def plan_recovery(
     A signing ban is the node's estimate of how far its lost votes reach, so a height
     from the operator replaces it. Recorded votes stay, unless `discard` is set.
     """
-    known = node.votes
+    known_votes = node.votes
     if above is not None:
-        known = SafetyState(() if discard else known.records)
-    state = resumed_state(known, node.height, above)
+        known_votes = SafetyState(() if discard else known_votes.records)
+    state = resumed_state(known_votes, node.height, above)
     if above is not None:
         _validate_votes(state, node, others)
     if node.address in validators:
@@ -98,17 +99,19 @@ def plan_recovery(
     return state
 
 
-def silent_validators(
-    others: Sequence[NodeFacts], validators: Sequence[Address], height: int
+def non_signing_validators(
+    others: Sequence[NodeRecoveryInfo], validators: Sequence[Address], height: int
 ) -> list[str]:
     """Return the names of the validators in `others` that cannot sign at a height."""
-    able = {other.address for other in others if other.can_sign(height)}
+    able_to_sign = {other.address for other in others if other.can_sign(height)}
     names = {other.address: other.name for other in others}
-    return [name for who, name in names.items() if who in set(validators) - able]
+    return [
+        name for who, name in names.items() if who in set(validators) - able_to_sign
+    ]
 
 
 def _validate_votes(
-    state: SafetyState, node: NodeFacts, others: Sequence[NodeFacts]
+    state: SafetyState, node: NodeRecoveryInfo, others: Sequence[NodeRecoveryInfo]
 ) -> None:
     """Refuse if the votes refer to blocks that may be gone, because the validator would
     wait for those blocks forever.
@@ -121,23 +124,23 @@ def _validate_votes(
     if is_block_lost or state.height > state.sign_above + 1:
         raise RecoveryRefused(
             f"this validator signed at height {state.height}, but its blocks end at "
-            f"{node.height}. {FROM_NEWEST}. Only if no node has the later blocks and "
-            "you give them up, add --discard"
+            f"{node.height}. {RESTORE_FROM_NEWEST_HINT}. Only if no node has the later "
+            "blocks and you give them up, add --discard"
         )
 
 
 def _validate_quorum(
-    node: NodeFacts,
+    node: NodeRecoveryInfo,
     validators: Sequence[Address],
     limit: int | None,
-    others: Sequence[NodeFacts],
+    others: Sequence[NodeRecoveryInfo],
 ) -> None:
     """If the next block needs this validator, refuse any `limit` other than the height
     of the newest block.
     """
     newest = max((node, *others), key=lambda one: one.height)
-    silent = silent_validators(others, validators, newest.height + 1)
-    if len(silent) < faulty_max(len(validators)) or limit == newest.height:
+    silent = non_signing_validators(others, validators, newest.height + 1)
+    if len(silent) < max_faulty(len(validators)) or limit == newest.height:
         return
     unseen = set(validators) - {one.address for one in (node, *others)}
     if unseen and limit == newest.height + 1:
@@ -154,39 +157,42 @@ def _validate_quorum(
 
 
 def read_votes(
-    path: Path, genesis_hash: Hash32, validator: Address, files: Files = SYSTEM_FILES
+    path: Path,
+    genesis_hash: Hash32,
+    validator: Address,
+    files: FileSystem = SYSTEM_FILES,
 ) -> SafetyState:
     """Return the contents of a safety log. The result's `can_sign` is False if the file
     is missing, is corrupt, or belongs to another validator or chain.
     """
     try:
-        found = scan(files.read(path), str(path))
+        scanned = scan_safety_log(files.read(path), str(path))
     except (FileNotFoundError, SafetyLogCorrupt):
         return SafetyState(can_sign=False)
-    owner = found.binding.validator, found.binding.genesis_hash
+    owner = scanned.binding.validator, scanned.binding.genesis_hash
     if owner != (validator, genesis_hash):
         return SafetyState(can_sign=False)
-    return state_of(found.payloads)
+    return decode_safety_state(scanned.payloads)
 
 
 def surviving_votes(
-    folder: Path, binding: Binding, files: Files = SYSTEM_FILES
+    folder: Path, binding: SafetyLogBinding, files: FileSystem = SYSTEM_FILES
 ) -> SafetyState:
     """Return the latest votes and the highest signing ban in a node's safety logs."""
     states = [
         read_votes(folder / name, binding.genesis_hash, binding.validator, files)
         for name in (SAFETY_LOG, DISTRUSTED_LOG)
     ]
-    latest = max(states, key=_progress)
+    latest = max(states, key=_signing_progress)
     return SafetyState(latest.records, max(state.sign_above for state in states))
 
 
-def _progress(state: SafetyState) -> tuple[int, int, int]:
+def _signing_progress(state: SafetyState) -> tuple[int, int, int]:
     round_ = max((record.round for record in state.records), default=0)
     return state.height, round_, len(state.records)
 
 
-def distrust_log(folder: Path, files: Files = SYSTEM_FILES) -> None:
+def distrust_log(folder: Path, files: FileSystem = SYSTEM_FILES) -> None:
     """Rename the safety log, so that the node stops signing until it has a new one."""
     _rename_if_present(folder / SAFETY_LOG, folder / DISTRUSTED_LOG, files)
     files.sync_folder(folder)
@@ -194,10 +200,10 @@ def distrust_log(folder: Path, files: Files = SYSTEM_FILES) -> None:
 
 def install_log(
     folder: Path,
-    binding: Binding,
+    binding: SafetyLogBinding,
     state: SafetyState,
     stamp: str,
-    files: Files = SYSTEM_FILES,
+    files: FileSystem = SYSTEM_FILES,
 ) -> Path | None:
     """Write a new safety log that contains `state`. The old logs get the suffix
     `stamp`. Return the new path of the old `safety.log`, if there was one.
@@ -207,18 +213,18 @@ def install_log(
     files.remove(fresh)
     FileSafetyLog.create(fresh, binding, files)
     with closing(FileSafetyLog(fresh, binding, files)) as log:
-        log.forbid(state.sign_above)
+        log.forbid_signing(state.sign_above)
         log.append(state.records)
-    kept = _rename_if_present(path, folder / f"{SAFETY_LOG}.{stamp}", files)
+    backup_path = _rename_if_present(path, folder / f"{SAFETY_LOG}.{stamp}", files)
     files.replace(fresh, path)
     files.sync_folder(folder)
     distrusted = folder / DISTRUSTED_LOG
     _rename_if_present(distrusted, Path(f"{distrusted}.{stamp}"), files)
     files.sync_folder(folder)
-    return kept
+    return backup_path
 
 
-def _rename_if_present(path: Path, target: Path, files: Files) -> Path | None:
+def _rename_if_present(path: Path, target: Path, files: FileSystem) -> Path | None:
     try:
         files.read(path)
     except FileNotFoundError:

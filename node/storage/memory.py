@@ -17,14 +17,14 @@ from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import StorageFailed, StoredBlock
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.storage.safety_log import (
-    COMPACT_BYTES,
-    SIGNED,
-    Binding,
+    COMPACT_THRESHOLD_BYTES,
+    SIGNED_RECORD_TAG,
+    SafetyLogBinding,
+    decode_safety_state,
     encode_header,
     encode_records,
-    forbidden,
-    scan,
-    state_of,
+    encode_signing_ban,
+    scan_safety_log,
 )
 
 
@@ -36,30 +36,32 @@ class MemoryBlockStore:
     def __init__(self, identity: bytes = bytes(16)) -> None:
         self.identity = identity
         self.failure: StorageFailed | None = None
-        self._finals: list[FinalBlock] = []
+        self._final_blocks: list[FinalBlock] = []
         self._heights: dict[Hash32, int] = {}
-        self._sets: dict[Hash32, ValidatorSet] = {}
+        self._validator_sets: dict[Hash32, ValidatorSet] = {}
         self._locations: dict[Hash32, tuple[int, int]] = {}
         self._bodies: dict[Hash32, tuple[int, bytes]] = {}
         self._evidence: list[Evidence] = []
 
     def head(self) -> StoredBlock | None:
-        return self.at(len(self._finals))
+        return self.block_at(len(self._final_blocks))
 
     def append(self, final: FinalBlock) -> None:
-        self._write()
+        self._raise_injected_failure()
         height = final.header.number
-        if height != len(self._finals) + 1:
-            raise ValueError(f"block {height} does not follow {len(self._finals)}")
-        self._finals.append(final)
+        if height != len(self._final_blocks) + 1:
+            raise ValueError(
+                f"block {height} does not follow {len(self._final_blocks)}"
+            )
+        self._final_blocks.append(final)
         self._heights[final.header.digest] = height
-        self._sets[final.validators.digest] = final.validators
+        self._validator_sets[final.validators.digest] = final.validators
         self._bodies = {
             digest: body for digest, body in self._bodies.items() if body[0] > height
         }
 
-    def at(self, height: int) -> StoredBlock | None:
-        final = self._final(height)
+    def block_at(self, height: int) -> StoredBlock | None:
+        final = self._final_block_at(height)
         if final is None:
             return None
         digest = final.header.digest
@@ -69,28 +71,28 @@ class MemoryBlockStore:
         return self._heights.get(digest)
 
     def header_at(self, height: int) -> Header | None:
-        final = self._final(height)
+        final = self._final_block_at(height)
         return final.header if final else None
 
     def receipts(self, height: int) -> tuple[bytes, ...] | None:
-        final = self._final(height)
+        final = self._final_block_at(height)
         return final.receipts if final else None
 
     def blocks(self, first: int, count: int, max_bytes: int) -> list[StoredBlock]:
-        found: list[StoredBlock] = []
+        stored_blocks: list[StoredBlock] = []
         size = 0
         for height in range(first, first + count):
-            stored = self.at(height)
+            stored = self.block_at(height)
             if stored is None:
                 break
             size += len(stored.block) + len(stored.certificate)
-            if found and size > max_bytes:
+            if stored_blocks and size > max_bytes:
                 break
-            found.append(stored)
-        return found
+            stored_blocks.append(stored)
+        return stored_blocks
 
-    def validators_of(self, digest: Hash32) -> ValidatorSet | None:
-        return self._sets.get(digest)
+    def validators_by_hash(self, digest: Hash32) -> ValidatorSet | None:
+        return self._validator_sets.get(digest)
 
     def stage(self, final: FinalBlock) -> None:
         height = final.header.number
@@ -102,29 +104,29 @@ class MemoryBlockStore:
         index to.
         """
 
-    def staged_blocks(self) -> int:
+    def staged_block_count(self) -> int:
         return 0
 
     def indexed_height(self) -> int:
-        return len(self._finals)
+        return len(self._final_blocks)
 
-    def location(self, transaction_hash: Hash32) -> tuple[int, int] | None:
+    def transaction_location(self, transaction_hash: Hash32) -> tuple[int, int] | None:
         return self._locations.get(transaction_hash)
 
     def blooms(self, first: int, last: int) -> list[tuple[int, bytes]]:
-        finals = self._finals[max(first, 1) - 1 : last]
+        finals = self._final_blocks[max(first, 1) - 1 : last]
         return [(f.header.number, f.header.logs_bloom) for f in finals]
 
     def put_body(self, height: int, digest: Hash32, block: bytes) -> None:
-        self._write()
+        self._raise_injected_failure()
         self._bodies.setdefault(digest, (height, block))
 
     def body(self, digest: Hash32) -> bytes | None:
-        found = self._bodies.get(digest)
-        return found[1] if found else None
+        stored_body = self._bodies.get(digest)
+        return stored_body[1] if stored_body else None
 
     def put_evidence(self, evidence: Evidence) -> None:
-        self._write()
+        self._raise_injected_failure()
         if evidence not in self._evidence:
             self._evidence.append(evidence)
 
@@ -134,12 +136,12 @@ class MemoryBlockStore:
     def close(self) -> None:
         """Do nothing, because this store has no open files."""
 
-    def _final(self, height: int) -> FinalBlock | None:
-        if 1 <= height <= len(self._finals):
-            return self._finals[height - 1]
+    def _final_block_at(self, height: int) -> FinalBlock | None:
+        if 1 <= height <= len(self._final_blocks):
+            return self._final_blocks[height - 1]
         return None
 
-    def _write(self) -> None:
+    def _raise_injected_failure(self) -> None:
         if self.failure is not None:
             raise self.failure
 
@@ -151,17 +153,19 @@ class MemorySafetyLog:
     `data` plays the role of the file. To simulate a restart, pass it to a new instance.
     """
 
-    def __init__(self, binding: Binding, data: bytearray | None = None) -> None:
+    def __init__(
+        self, binding: SafetyLogBinding, data: bytearray | None = None
+    ) -> None:
         header, _ = encode_header(binding)
         self.failure: StorageFailed | None = None
         self.data = bytearray(header) if data is None else data
         self._binding = binding
-        scanned = scan(bytes(self.data), "the safety log in memory")
+        scanned = scan_safety_log(bytes(self.data), "the safety log in memory")
         self._checksum = scanned.checksum
         self._state = SafetyState(can_sign=False)
         if scanned.binding == binding:
             del self.data[scanned.length :]
-            self._state = state_of(scanned.payloads)
+            self._state = decode_safety_state(scanned.payloads)
 
     def load(self) -> SafetyState:
         """Return what the validator has signed. The result's `can_sign` is False if the
@@ -173,29 +177,29 @@ class MemorySafetyLog:
         """Append records to the log."""
         if not records:
             return
-        self._check()
+        self._raise_injected_failure()
         newest = records[-1].height
-        payloads = [SIGNED + codec.encode_safety_record(r) for r in records]
-        if len(self.data) > COMPACT_BYTES and newest > self._state.height:
+        payloads = [SIGNED_RECORD_TAG + codec.encode_safety_record(r) for r in records]
+        if len(self.data) > COMPACT_THRESHOLD_BYTES and newest > self._state.height:
             header, self._checksum = encode_header(self._binding)
             self.data[:] = header
-            payloads = [forbidden(self._state.sign_above), *payloads]
+            payloads = [encode_signing_ban(self._state.sign_above), *payloads]
         self._write(payloads)
         records = [*self._state.records, *records]
-        kept = tuple(record for record in records if record.height == newest)
-        self._state = SafetyState(kept, self._state.sign_above)
+        newest_records = tuple(record for record in records if record.height == newest)
+        self._state = SafetyState(newest_records, self._state.sign_above)
 
-    def forbid(self, height: int) -> None:
+    def forbid_signing(self, height: int) -> None:
         """Forbid signing at this height or below."""
-        self._check()
+        self._raise_injected_failure()
         if height > self._state.sign_above:
-            self._write([forbidden(height)])
+            self._write([encode_signing_ban(height)])
             self._state = SafetyState(self._state.records, height)
 
     def close(self) -> None:
         """Do nothing, because this log has no open file."""
 
-    def _check(self) -> None:
+    def _raise_injected_failure(self) -> None:
         if not self._state.can_sign:
             raise StorageFailed("the safety log belongs to another node")
         if self.failure is not None:

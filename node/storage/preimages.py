@@ -20,7 +20,7 @@ VALUE_OFFSET = (64).to_bytes(32)
 """The second word of the log's data: the position of the value's length."""
 
 
-def preimages_in(receipts: Iterable[bytes]) -> list[bytes]:
+def extract_preimages(receipts: Iterable[bytes]) -> list[bytes]:
     """Return the preimages that encoded receipts log. Raises RlpError."""
     return [
         value

@@ -42,7 +42,7 @@ from chandlery.node.consensus import codec
 from chandlery.node.consensus.safety import SafetyRecord, SafetyState
 from chandlery.node.driver.ports import DiskFull, StorageFailed
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.storage.system import SYSTEM_FILES, Files
+from chandlery.node.storage.system import SYSTEM_FILES, FileSystem
 
 MAGIC = b"chandlery safety log 1\n"
 CHECKSUM_BYTES = 16
@@ -62,7 +62,7 @@ class SafetyLogCorrupt(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Binding:
+class SafetyLogBinding:
     """Identifies the owner of a safety log: the block store's random id, the
     validator's address and the chain's genesis hash. The log's header holds these
     values.
@@ -74,18 +74,18 @@ class Binding:
 
 
 @dataclass(frozen=True, slots=True)
-class Scanned:
+class ScannedLog:
     """The parsed content of a safety log file. `length` is the size of its valid part.
     Any later bytes are left over from an interrupted append.
     """
 
-    binding: Binding
+    binding: SafetyLogBinding
     payloads: tuple[bytes, ...]
     checksum: bytes
     length: int
 
 
-def encode_header(binding: Binding) -> tuple[bytes, bytes]:
+def encode_header(binding: SafetyLogBinding) -> tuple[bytes, bytes]:
     """Return the encoded file header and its checksum. The first record's checksum is
     computed from that checksum.
     """
@@ -101,54 +101,54 @@ def encode_records(payloads: Iterable[bytes], checksum: bytes) -> tuple[bytes, b
     parts = []
     for payload in payloads:
         size = len(payload).to_bytes(4, "big")
-        frame = size + _check_of(size, checksum)
+        frame = size + _length_checksum(size, checksum)
         checksum = _checksum(checksum + frame + payload)
         parts += [frame, payload, checksum]
     return b"".join(parts), checksum
 
 
-def scan(data: bytes, name: str) -> Scanned:
+def scan_safety_log(data: bytes, name: str) -> ScannedLog:
     """Parse and verify the content of a safety log file. Raises SafetyLogCorrupt, whose
     message includes `name` and the byte offset of the damage.
     """
     header, checksum = data[:HEADER_BYTES], data[HEADER_BYTES - CHECKSUM_BYTES :]
     body, checksum = header[:-CHECKSUM_BYTES], checksum[:CHECKSUM_BYTES]
     if len(header) < HEADER_BYTES or _checksum(body) != checksum:
-        raise _corrupt(name, 0, "its header does not check")
-    at, payloads = HEADER_BYTES, []
-    while at < len(data):
-        size = _payload_size(data, at, checksum, name)
-        end = at + FRAME_BYTES + size + CHECKSUM_BYTES
+        raise _corruption_error(name, 0, "its header does not check")
+    offset, payloads = HEADER_BYTES, []
+    while offset < len(data):
+        size = _payload_size(data, offset, checksum, name)
+        end = offset + FRAME_BYTES + size + CHECKSUM_BYTES
         if size < 0 or end > len(data):
             break
-        found = data[end - CHECKSUM_BYTES : end]
-        expected = _checksum(checksum + data[at : end - CHECKSUM_BYTES])
-        if found != expected:
-            if _is_unwritten(data, end, expected):
+        stored_checksum = data[end - CHECKSUM_BYTES : end]
+        expected = _checksum(checksum + data[offset : end - CHECKSUM_BYTES])
+        if stored_checksum != expected:
+            if _is_torn_write(data, end, expected):
                 break
-            raise _corrupt(name, at, "a record does not check")
-        payloads.append(data[at + FRAME_BYTES : end - CHECKSUM_BYTES])
-        at, checksum = end, found
-    return Scanned(_binding(body), tuple(payloads), checksum, at)
+            raise _corruption_error(name, offset, "a record does not check")
+        payloads.append(data[offset + FRAME_BYTES : end - CHECKSUM_BYTES])
+        offset, checksum = end, stored_checksum
+    return ScannedLog(_decode_binding(body), tuple(payloads), checksum, offset)
 
 
-def _payload_size(data: bytes, at: int, checksum: bytes, name: str) -> int:
-    """Return the payload length of the record at offset `at`. Return -1 if the record's
-    length field was only partly written, as after a crash.
+def _payload_size(data: bytes, offset: int, checksum: bytes, name: str) -> int:
+    """Return the payload length of the record at offset `offset`. Return -1 if the
+    record's length field was only partly written, as after a crash.
     """
-    frame = data[at : at + FRAME_BYTES]
+    frame = data[offset : offset + FRAME_BYTES]
     written = len(data.rstrip(b"\0"))
-    if len(frame) < FRAME_BYTES or written <= at:
+    if len(frame) < FRAME_BYTES or written <= offset:
         return -1
-    if at < _sector_after(written) < at + FRAME_BYTES:
+    if offset < _sector_after(written) < offset + FRAME_BYTES:
         return -1
     size = int.from_bytes(frame[:4], "big")
-    if frame[4:] != _check_of(frame[:4], checksum) or size > MAX_PAYLOAD_BYTES:
-        raise _corrupt(name, at, "the length of a record does not check")
+    if frame[4:] != _length_checksum(frame[:4], checksum) or size > MAX_PAYLOAD_BYTES:
+        raise _corruption_error(name, offset, "the length of a record does not check")
     return size
 
 
-def _is_unwritten(data: bytes, end: int, expected: bytes) -> bool:
+def _is_torn_write(data: bytes, end: int, expected: bytes) -> bool:
     """Return whether the record that should end at `end` was only partly written."""
     written, start = len(data.rstrip(b"\0")), end - CHECKSUM_BYTES
     if written <= start:
@@ -157,17 +157,17 @@ def _is_unwritten(data: bytes, end: int, expected: bytes) -> bool:
     return cut < end and data[start:cut] == expected[: cut - start]
 
 
-def _sector_after(at: int) -> int:
+def _sector_after(offset: int) -> int:
     """Return the first sector boundary at or after a position."""
-    return -(-at // SECTOR_BYTES) * SECTOR_BYTES
+    return -(-offset // SECTOR_BYTES) * SECTOR_BYTES
 
 
-def _binding(body: bytes) -> Binding:
-    at = len(MAGIC)
-    return Binding(
-        body[at : at + 16],
-        Address(body[at + 16 : at + 36]),
-        Hash32(body[at + 36 : at + 68]),
+def _decode_binding(body: bytes) -> SafetyLogBinding:
+    offset = len(MAGIC)
+    return SafetyLogBinding(
+        body[offset : offset + 16],
+        Address(body[offset + 16 : offset + 36]),
+        Hash32(body[offset + 36 : offset + 68]),
     )
 
 
@@ -175,21 +175,22 @@ def _checksum(data: bytes) -> bytes:
     return blake2b(data, digest_size=CHECKSUM_BYTES).digest()
 
 
-def _check_of(size: bytes, checksum: bytes) -> bytes:
+def _length_checksum(size: bytes, checksum: bytes) -> bytes:
     return blake2b(size + checksum, digest_size=4).digest()
 
 
-def _corrupt(name: str, at: int, what: str) -> SafetyLogCorrupt:
+def _corruption_error(name: str, offset: int, problem: str) -> SafetyLogCorrupt:
     return SafetyLogCorrupt(
-        f"{name} is damaged at byte {at}: {what}. The node does not start, because it "
+        f"{name} is damaged at byte {offset}: {problem}. The node does not start, "
+        "because it "
         "could contradict what it signed; check the disk, then let it sign again from "
         "a safe height with `chandlery recover`"
     )
 
 
-COMPACT_BYTES = 256_000
-SIGNED = b"\x01"
-FORBIDDEN = b"\x02"
+COMPACT_THRESHOLD_BYTES = 256_000
+SIGNED_RECORD_TAG = b"\x01"
+FORBIDDEN_RECORD_TAG = b"\x02"
 
 
 class FileSafetyLog:
@@ -200,9 +201,9 @@ class FileSafetyLog:
     def __init__(
         self,
         path: Path,
-        binding: Binding,
-        files: Files = SYSTEM_FILES,
-        compact_bytes: int = COMPACT_BYTES,
+        binding: SafetyLogBinding,
+        files: FileSystem = SYSTEM_FILES,
+        compact_bytes: int = COMPACT_THRESHOLD_BYTES,
     ) -> None:
         """Open the log at `path`, and remove any incomplete record that a crash left at
         its end.
@@ -219,25 +220,27 @@ class FileSafetyLog:
         self._file: int | None = None
         self._state = SafetyState(can_sign=False)
         scanned = self._read()
-        self.refusal = self._refusal_of(scanned)
+        self.refusal = self._refusal_reason(scanned)
         if scanned is None or self.refusal:
             return
-        with _Translated(path):
+        with _OsErrorTranslator(path):
             self._file = files.open(path, os.O_RDWR)
             files.truncate(self._file, scanned.length)
             files.sync(self._file)
         self._length, self._checksum = scanned.length, scanned.checksum
-        self._state = state_of(scanned.payloads)
+        self._state = decode_safety_state(scanned.payloads)
 
     @classmethod
-    def create(cls, path: Path, binding: Binding, files: Files = SYSTEM_FILES) -> None:
+    def create(
+        cls, path: Path, binding: SafetyLogBinding, files: FileSystem = SYSTEM_FILES
+    ) -> None:
         """Create an empty log, durably; an existing one is never replaced."""
         header, _ = encode_header(binding)
         try:
             file = files.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
         except FileExistsError:
             raise StorageFailed(f"{path} exists already and is not replaced") from None
-        with _Translated(path):
+        with _OsErrorTranslator(path):
             _write(files, file, header, 0)
             files.sync(file)
             files.close(file)
@@ -255,22 +258,30 @@ class FileSafetyLog:
         """
         if not records:
             return
-        payloads = [SIGNED + codec.encode_safety_record(record) for record in records]
-        kept = [r for r in self._state.records if r.height == records[-1].height]
+        payloads = [
+            SIGNED_RECORD_TAG + codec.encode_safety_record(record) for record in records
+        ]
+        newest_records = [
+            r for r in self._state.records if r.height == records[-1].height
+        ]
         fresh = [r for r in records if r.height == records[-1].height]
-        if self._file is not None and self._length > self._compact_bytes and not kept:
-            self._rewrite([forbidden(self._state.sign_above), *payloads])
+        if (
+            self._file is not None
+            and self._length > self._compact_bytes
+            and not newest_records
+        ):
+            self._rewrite([encode_signing_ban(self._state.sign_above), *payloads])
         else:
             self._write(payloads)
-        self._state = SafetyState((*kept, *fresh), self._state.sign_above)
+        self._state = SafetyState((*newest_records, *fresh), self._state.sign_above)
 
-    def forbid(self, height: int) -> None:
+    def forbid_signing(self, height: int) -> None:
         """Durably forbid signing for this height or below."""
         if height > self._state.sign_above:
-            self._write([forbidden(height)])
+            self._write([encode_signing_ban(height)])
             self._state = SafetyState(self._state.records, height)
 
-    def begin_anew(self, height: int) -> None:
+    def clear_prepared_block(self, height: int) -> None:
         """Let the validator vote for a different block at `height`, by forgetting the
         block that it had prepared (voted to commit).
 
@@ -281,12 +292,15 @@ class FileSafetyLog:
         signed = [r for r in self._state.records if r.height == height]
         if not signed:
             return
-        kept = [replace(record, prepared=None) for record in signed]
+        stripped_records = [replace(record, prepared=None) for record in signed]
         code, round_ = MessageCode.ROUND_CHANGE, max(r.round for r in signed) + 1
-        kept.append(SafetyRecord(height, round_, code, None, None))
-        records = [SIGNED + codec.encode_safety_record(record) for record in kept]
-        self._rewrite([forbidden(self._state.sign_above), *records])
-        self._state = SafetyState(tuple(kept), self._state.sign_above)
+        stripped_records.append(SafetyRecord(height, round_, code, None, None))
+        records = [
+            SIGNED_RECORD_TAG + codec.encode_safety_record(record)
+            for record in stripped_records
+        ]
+        self._rewrite([encode_signing_ban(self._state.sign_above), *records])
+        self._state = SafetyState(tuple(stripped_records), self._state.sign_above)
 
     def close(self) -> None:
         """Release the file."""
@@ -294,16 +308,16 @@ class FileSafetyLog:
             self._files.close(self._file)
             self._file = None
 
-    def _read(self) -> Scanned | None:
+    def _read(self) -> ScannedLog | None:
         try:
             data = self._files.read(self._path)
         except FileNotFoundError:
             return None
         except OSError as error:
             raise StorageFailed(f"{self._path}: {error}") from error
-        return scan(data, str(self._path))
+        return scan_safety_log(data, str(self._path))
 
-    def _refusal_of(self, scanned: Scanned | None) -> str:
+    def _refusal_reason(self, scanned: ScannedLog | None) -> str:
         """Return why the node must not sign with this log, or "" if it may."""
         if scanned is None:
             return f"{self._path} is missing"
@@ -315,7 +329,7 @@ class FileSafetyLog:
         if self._file is None:
             raise StorageFailed(f"{self.refusal or 'the safety log is closed'}")
         data, checksum = encode_records(payloads, self._checksum)
-        with _Translated(self._path):
+        with _OsErrorTranslator(self._path):
             try:
                 _write(self._files, self._file, data, self._length)
             except OSError:
@@ -323,7 +337,7 @@ class FileSafetyLog:
                 # the disk has space.
                 self._files.truncate(self._file, self._length)
                 raise
-        with _Translated(self._path, may_be_full=False):
+        with _OsErrorTranslator(self._path, may_be_full=False):
             try:
                 self._files.sync(self._file)
             except OSError:
@@ -337,7 +351,7 @@ class FileSafetyLog:
         header, checksum = encode_header(self._binding)
         data, checksum = encode_records(payloads, checksum)
         fresh, files = self._path.with_name(self._path.name + ".new"), self._files
-        with _Translated(fresh):
+        with _OsErrorTranslator(fresh):
             file = files.open(fresh, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
             try:
                 _write(files, file, header + data, 0)
@@ -345,7 +359,7 @@ class FileSafetyLog:
                 files.close(file)
                 files.remove(fresh)
                 raise
-        with _Translated(fresh, may_be_full=False):
+        with _OsErrorTranslator(fresh, may_be_full=False):
             files.sync(file)
             files.replace(fresh, self._path)
             files.sync_folder(self._path.parent)
@@ -355,7 +369,7 @@ class FileSafetyLog:
         self._length = len(header) + len(data)
 
 
-def state_of(payloads: Sequence[bytes]) -> SafetyState:
+def decode_safety_state(payloads: Sequence[bytes]) -> SafetyState:
     """Decode the record payloads of a safety log.
 
     The result holds two things: the messages that the validator signed at the newest
@@ -364,7 +378,7 @@ def state_of(payloads: Sequence[bytes]) -> SafetyState:
     sign_above, records = 0, list[SafetyRecord]()
     for payload in payloads:
         kind, content = payload[:1], payload[1:]
-        if kind == FORBIDDEN:
+        if kind == FORBIDDEN_RECORD_TAG:
             sign_above = max(sign_above, int.from_bytes(content, "big"))
         else:
             records.append(codec.decode_safety_record(content))
@@ -373,19 +387,19 @@ def state_of(payloads: Sequence[bytes]) -> SafetyState:
     return SafetyState(tuple(records), sign_above)
 
 
-def forbidden(height: int) -> bytes:
+def encode_signing_ban(height: int) -> bytes:
     """Return the payload of a log record that forbids signing at `height` and below."""
-    return FORBIDDEN + height.to_bytes(8, "big")
+    return FORBIDDEN_RECORD_TAG + height.to_bytes(8, "big")
 
 
-def _write(files: Files, file: int, data: bytes, at: int) -> None:
+def _write(files: FileSystem, file: int, data: bytes, offset: int) -> None:
     view = memoryview(data)
     while view:
-        written = files.pwrite(file, view, at)
-        view, at = view[written:], at + written
+        written = files.pwrite(file, view, offset)
+        view, offset = view[written:], offset + written
 
 
-class _Translated:
+class _OsErrorTranslator:
     """A context manager that converts OSError into a storage error: DiskFull if the
     disk is full and the write can be retried, otherwise StorageFailed.
     """

@@ -30,15 +30,15 @@ from chandlery.node.storage.system import SYSTEM_FILES
 
 FORMAT_NAME = b"chandlery snapshot "
 MAGIC = FORMAT_NAME + b"2\n"
-READABLE = (FORMAT_NAME + b"1\n", MAGIC)
+READABLE_MAGICS = (FORMAT_NAME + b"1\n", MAGIC)
 HEADER_BYTES = len(MAGIC) + 8 + 32
 MAX_FRAME_BYTES = 1 << 30
 """Maximum size of one frame of a snapshot file, before and after decompression. It is
 large because a block is never split across frames.
 """
-COMPRESSION = 1
-MANIFEST, STATE, BLOCKS = b"manifest", b"state", b"blocks"
-PREIMAGES = b"preimages"
+COMPRESSION_LEVEL = 1
+MANIFEST_FRAME, STATE_FRAME, BLOCKS_FRAME = b"manifest", b"state", b"blocks"
+PREIMAGES_FRAME = b"preimages"
 
 
 class SnapshotInvalid(Exception):
@@ -87,11 +87,14 @@ class PreimagePart(NamedTuple):
     values: Sequence[bytes]
 
 
-Part: TypeAlias = StatePart | PreimagePart | list[BlockRecord]
+SnapshotPart: TypeAlias = StatePart | PreimagePart | list[BlockRecord]
 
 
 def write_snapshot(
-    path: Path, manifest: Manifest, parts: Iterable[Part], is_secret: bool = False
+    path: Path,
+    manifest: Manifest,
+    parts: Iterable[SnapshotPart],
+    is_secret: bool = False,
 ) -> None:
     """Write a snapshot durably. An existing file is replaced only by a complete one. A
     secret file is readable only by its owner.
@@ -124,22 +127,22 @@ def write_snapshot(
     SYSTEM_FILES.sync_folder(path.parent)
 
 
-def _frames(manifest: Manifest, parts: Iterable[Part]) -> Iterator[bytes]:
+def _frames(manifest: Manifest, parts: Iterable[SnapshotPart]) -> Iterator[bytes]:
     height = rlp.from_int(manifest.height)
     yield _frame(
-        MANIFEST, [manifest.genesis_hash, height, manifest.digest, manifest.files]
+        MANIFEST_FRAME, [manifest.genesis_hash, height, manifest.digest, manifest.files]
     )
     for part in parts:
         if isinstance(part, StatePart):
-            yield _frame(STATE, list(part))
+            yield _frame(STATE_FRAME, list(part))
         elif isinstance(part, PreimagePart):
-            yield _frame(PREIMAGES, list(part.values))
+            yield _frame(PREIMAGES_FRAME, list(part.values))
         else:
-            yield _frame(BLOCKS, [list(record) for record in part])
+            yield _frame(BLOCKS_FRAME, [list(record) for record in part])
 
 
-def _frame(kind: bytes, content: rlp.Item) -> bytes:
-    packed = isal_zlib.compress(rlp.encode([kind, content]), COMPRESSION)
+def _frame(kind: bytes, content: rlp.RlpItem) -> bytes:
+    packed = isal_zlib.compress(rlp.encode([kind, content]), COMPRESSION_LEVEL)
     return len(packed).to_bytes(4, "big") + packed
 
 
@@ -150,10 +153,10 @@ class SnapshotReader:
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
-        self._length = self._check()
-        kind, content = self._read()
+        self._length = self._verify_checksum()
+        kind, content = self._read_frame()
         try:
-            if kind != MANIFEST:
+            if kind != MANIFEST_FRAME:
                 raise rlp.RlpError("the manifest is missing")
             count = 3 if len(rlp.to_list(content)) == 3 else 4
             genesis, height, digest, *files = rlp.to_list(content, count)
@@ -164,26 +167,26 @@ class SnapshotReader:
                 rlp.to_bytes(files[0]) if files else b"",
             )
         except rlp.RlpError as error:
-            raise _malformed(error) from error
+            raise _malformed_error(error) from error
 
     @property
-    def percent(self) -> int:
+    def percent_read(self) -> int:
         """The percentage of the file that has been read."""
         return 100 * self._file.tell() // self._length
 
-    def parts(self) -> Iterator[Part]:
+    def parts(self) -> Iterator[SnapshotPart]:
         """Yield the snapshot's state chunks and block batches in file order. Raises
         SnapshotInvalid.
         """
         while self._file.tell() < self._length:
             try:
-                yield _part(*self._read())
+                yield _decode_part(*self._read_frame())
             except rlp.RlpError as error:
-                raise _malformed(error) from error
+                raise _malformed_error(error) from error
 
-    def _check(self) -> int:
+    def _verify_checksum(self) -> int:
         header = self._file.read(HEADER_BYTES)
-        if not any(magic.startswith(header[: len(magic)]) for magic in READABLE):
+        if not any(magic.startswith(header[: len(magic)]) for magic in READABLE_MAGICS):
             if header.startswith(FORMAT_NAME):
                 raise SnapshotInvalid("its format is unknown; upgrade chandlery")
             raise SnapshotInvalid("it is not a chandlery snapshot")
@@ -200,15 +203,15 @@ class SnapshotReader:
         self._file.seek(HEADER_BYTES)
         return length
 
-    def _read(self) -> tuple[rlp.Decoded, rlp.Decoded]:
+    def _read_frame(self) -> tuple[rlp.DecodedItem, rlp.DecodedItem]:
         size = int.from_bytes(self._file.read(4), "big")
         packed = self._file.read(min(size, MAX_FRAME_BYTES, self._length))
         unpacker = zlib.decompressobj()
         try:
-            plain = unpacker.decompress(packed, MAX_FRAME_BYTES)
-            kind, content = rlp.to_list(rlp.decode(plain), 2)
+            decompressed = unpacker.decompress(packed, MAX_FRAME_BYTES)
+            kind, content = rlp.to_list(rlp.decode(decompressed), 2)
         except (zlib.error, rlp.RlpError) as error:
-            raise _malformed(error) from error
+            raise _malformed_error(error) from error
         return kind, content
 
 
@@ -221,30 +224,30 @@ def read_manifest(path: Path) -> Manifest:
         raise SnapshotInvalid(f"the snapshot {path} is refused: {error}") from error
 
 
-def _part(kind: rlp.Decoded, content: rlp.Decoded) -> Part:
-    if kind == STATE:
+def _decode_part(kind: rlp.DecodedItem, content: rlp.DecodedItem) -> SnapshotPart:
+    if kind == STATE_FRAME:
         accounts, codes = rlp.to_list(content, 2)
-        return StatePart(rlp.to_bytes(accounts), _strings(codes))
-    if kind == PREIMAGES:
-        return PreimagePart(_strings(content))
-    if kind != BLOCKS:
+        return StatePart(rlp.to_bytes(accounts), _decode_byte_strings(codes))
+    if kind == PREIMAGES_FRAME:
+        return PreimagePart(_decode_byte_strings(content))
+    if kind != BLOCKS_FRAME:
         raise rlp.RlpError("a frame is of an unknown kind")
-    return [_record(item) for item in rlp.to_list(content)]
+    return [_decode_block_record(item) for item in rlp.to_list(content)]
 
 
-def _record(item: rlp.Decoded) -> BlockRecord:
+def _decode_block_record(item: rlp.DecodedItem) -> BlockRecord:
     block, certificate, receipts, validators = rlp.to_list(item, 4)
     return BlockRecord(
         rlp.to_bytes(block),
         rlp.to_bytes(certificate),
-        _strings(receipts),
+        _decode_byte_strings(receipts),
         rlp.to_bytes(validators),
     )
 
 
-def _strings(items: rlp.Decoded) -> list[bytes]:
+def _decode_byte_strings(items: rlp.DecodedItem) -> list[bytes]:
     return [rlp.to_bytes(item) for item in rlp.to_list(items)]
 
 
-def _malformed(cause: object) -> SnapshotInvalid:
+def _malformed_error(cause: object) -> SnapshotInvalid:
     return SnapshotInvalid(f"it is malformed: {cause}")

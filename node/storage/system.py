@@ -14,10 +14,10 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, Protocol, TypeAlias, TypeVar
 
-from chandlery.node.driver.ports import Lanes
+from chandlery.node.driver.ports import WorkerThreads
 
 T = TypeVar("T")
-_Call: TypeAlias = (
+_Job: TypeAlias = (
     "tuple[Callable[[], Any], asyncio.AbstractEventLoop, asyncio.Future[Any]]"
 )
 """A job for a worker thread: the function to run, the caller's event loop, and the
@@ -53,7 +53,7 @@ class ThreadOffload:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._calls: SimpleQueue[_Call | None] = SimpleQueue()
+        self._calls: SimpleQueue[_Job | None] = SimpleQueue()
         self._is_closed = False
         self._worker = threading.Thread(target=self._run, name=name, daemon=True)
         self._worker.start()
@@ -79,16 +79,16 @@ class ThreadOffload:
             work, loop, result = call
             if result.cancelled():
                 continue
-            found, error = _outcome(work)
+            return_value, error = _run_and_capture(work)
             # The event loop may be closed by now.
             with contextlib.suppress(RuntimeError):
-                loop.call_soon_threadsafe(_settle, result, found, error)
+                loop.call_soon_threadsafe(_resolve_future, result, return_value, error)
             # Drop the references to the finished job, so that its data is freed while
             # the thread waits for the next job.
-            del call, work, loop, result, found, error
+            del call, work, loop, result, return_value, error
 
 
-def _outcome(work: Callable[[], T]) -> tuple[T | None, BaseException | None]:
+def _run_and_capture(work: Callable[[], T]) -> tuple[T | None, BaseException | None]:
     """Run the work and return (result, None) or (None, exception)."""
     try:
         return work(), None
@@ -96,18 +96,18 @@ def _outcome(work: Callable[[], T]) -> tuple[T | None, BaseException | None]:
         return None, raised
 
 
-def _settle(
-    result: "asyncio.Future[Any]", found: object, error: BaseException | None
+def _resolve_future(
+    result: "asyncio.Future[Any]", return_value: object, error: BaseException | None
 ) -> None:
     if result.done():  # The caller has cancelled the future.
         return
     if error is None:
-        result.set_result(found)
+        result.set_result(return_value)
     else:
         result.set_exception(error)
 
 
-def thread_lanes() -> tuple[Lanes, Callable[[], None]]:
+def start_worker_threads() -> tuple[WorkerThreads, Callable[[], None]]:
     """Start the node's four worker threads: for block execution, disk writes,
     transaction admission and background work. Return them with a function that stops
     them.
@@ -120,10 +120,12 @@ def thread_lanes() -> tuple[Lanes, Callable[[], None]]:
             thread.close()
 
     executor, disk, admission, background = threads
-    return Lanes(executor, disk, admission, background, small_at_once=True), close
+    return WorkerThreads(
+        executor, disk, admission, background, inline_small_work=True
+    ), close
 
 
-class Files(Protocol):
+class FileSystem(Protocol):
     """An interface for the file operations on which durability depends.
 
     `SystemFiles` implements it with the operating system. Simulations use an
@@ -168,7 +170,7 @@ class Files(Protocol):
 
 
 class SystemFiles:
-    """The `Files` implementation that uses the operating system."""
+    """The `FileSystem` implementation that uses the operating system."""
 
     def read(self, path: Path) -> bytes:
         return path.read_bytes()

@@ -14,14 +14,14 @@ from functools import cache, lru_cache
 from operator import itemgetter
 from typing import Any, Self, TypeAlias, TypeGuard
 
-from chandlery.node.devchain.sources.interfaces import Value
+from chandlery.node.devchain.sources.interfaces import AbiParameter
 from chandlery.node.primitives import keccak, types
 from chandlery.node.testing.comparable import Bytes, Integer, parse_amount
 
-ADDRESS = re.compile(r"(?:0[xX])?([0-9a-fA-F]{40})")
-HEX = re.compile(r"0[xX]((?:[0-9a-fA-F]{2})*)")
-SIZED = re.compile(r"(uint|int|bytes)(\d*)")
-AS_BYTES = {"string": "bytes", "function": "bytes24"}
+ADDRESS_PATTERN = re.compile(r"(?:0[xX])?([0-9a-fA-F]{40})")
+HEX_PATTERN = re.compile(r"0[xX]((?:[0-9a-fA-F]{2})*)")
+SIZED_TYPE_PATTERN = re.compile(r"(uint|int|bytes)(\d*)")
+BYTES_CODEC_TYPES = {"string": "bytes", "function": "bytes24"}
 """Maps an ABI type to the bytes type with which it is encoded and decoded. Strings are
 handled as bytes because a Solidity string need not be valid UTF-8.
 """
@@ -48,8 +48,8 @@ class HasAddress:
     __slots__ = ()
 
     def __eq__(self, other: object) -> bool:
-        digits = f"{other:040x}" if _is_integer(other) else _digits_of(other)
-        return NotImplemented if digits is None else digits == _digits_of(self)
+        digits = f"{other:040x}" if _is_integer(other) else _address_digits(other)
+        return NotImplemented if digits is None else digits == _address_digits(self)
 
     def __ne__(self, other: object) -> bool:
         return not self == other
@@ -69,27 +69,27 @@ class Address(HasAddress, str):
         return self
 
 
-def _digits_of(value: object) -> str | None:
+def _address_digits(value: object) -> str | None:
     """Return the lower-case hex digits of an address or account, or else None."""
     if not isinstance(value, str | tuple | Mapping):
         value = getattr(value, "address", value)
     if isinstance(value, bytes) and len(value) == 20:
         return bytes(value).hex()
-    found = ADDRESS.fullmatch(value) if isinstance(value, str) else None
-    return found[1].lower() if found else None
+    match = ADDRESS_PATTERN.fullmatch(value) if isinstance(value, str) else None
+    return match[1].lower() if match else None
 
 
-def address_of(account: Account) -> Address:
+def to_address(account: Account) -> Address:
     """Return the checksummed address of an address, account or contract.
 
     Raises ArgumentError for any other value.
     """
     if isinstance(account, Address):
         return account
-    digits = _digits_of(account)
+    digits = _address_digits(account)
     if digits is None:
         raise ArgumentError(
-            f"{shown(account)} is not an address, an account or a contract"
+            f"{short_repr(account)} is not an address, an account or a contract"
         )
     return _checksummed(digits)
 
@@ -99,7 +99,7 @@ def _checksummed(digits: str) -> Address:
     return Address(keccak.to_checksum_address(types.Address(bytes.fromhex(digits))))
 
 
-def wei_of(amount: Amount) -> int:
+def to_wei(amount: Amount) -> int:
     """Convert an int in wei, or a string such as "1.5 ether", to wei.
 
     The units are wei, gwei and ether. Raises ArgumentError for any other value, and for
@@ -108,24 +108,24 @@ def wei_of(amount: Amount) -> int:
     wei = parse_amount(amount) if isinstance(amount, str) else amount
     if wei is None or not (isinstance(amount, str) or _is_integer(amount)):
         expected = "an int in wei, or text such as '1.5 ether'"
-        raise ArgumentError(f"{shown(amount)} is not an amount: use {expected}")
+        raise ArgumentError(f"{short_repr(amount)} is not an amount: use {expected}")
     if wei < 0:
-        raise ArgumentError(f"{shown(amount)} is negative")
+        raise ArgumentError(f"{short_repr(amount)} is negative")
     if wei.denominator != 1:
-        raise ArgumentError(f"{shown(amount)} is not a whole number of wei")
+        raise ArgumentError(f"{short_repr(amount)} is not a whole number of wei")
     return int(wei)
 
 
-def argument(value: Any) -> Any:
+def to_web3_argument(value: Any) -> Any:
     """Replace the accounts and contracts in `value` by addresses, for web3.py."""
     if isinstance(value, Mapping):
-        return {name: argument(item) for name, item in value.items()}
+        return {name: to_web3_argument(item) for name, item in value.items()}
     if isinstance(value, list | tuple):
-        return list(map(argument, value))
+        return list(map(to_web3_argument, value))
     return getattr(value, "address", value)
 
 
-def shown(value: object) -> str:
+def short_repr(value: object) -> str:
     """Return the repr of a value, truncated for an error message."""
     text = repr(value)
     cut = MAX_SHOWN_CHARACTERS
@@ -190,10 +190,10 @@ class Struct(tuple[Any, ...]):
         return f"Struct({', '.join(f'{key}={value!r}' for key, value in pairs)})"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return struct_of, (self._keys, tuple(self))
+        return make_struct, (self._keys, tuple(self))
 
 
-def keys_of(parameters: Sequence[Value]) -> tuple[str, ...]:
+def parameter_names(parameters: Sequence[AbiParameter]) -> tuple[str, ...]:
     """Return the parameters' names. A parameter that has no name, or repeats an earlier
     name, is called `_N`, where N is its position.
     """
@@ -204,7 +204,7 @@ def keys_of(parameters: Sequence[Value]) -> tuple[str, ...]:
     return tuple(keys)
 
 
-def struct_of(keys: tuple[str, ...], values: Sequence[Any]) -> Struct:
+def make_struct(keys: tuple[str, ...], values: Sequence[Any]) -> Struct:
     """Return a Struct with the field names `keys` and these values."""
     return tuple.__new__(_struct_type(keys), values)
 
@@ -222,68 +222,76 @@ def _struct_type(keys: tuple[str, ...]) -> type[Struct]:
     return type("Struct", (Struct, base), {**fields, "__slots__": (), "_keys": keys})
 
 
-def encode(parameters: Sequence[Value], values: Sequence[Any]) -> bytes:
+def encode(parameters: Sequence[AbiParameter], values: Sequence[Any]) -> bytes:
     """ABI-encode one value for each parameter. Raises ArgumentError."""
     from eth_abi.abi import encode  # eth_abi is slow to import.
 
-    named = zip(parameters, values, keys_of(parameters), strict=True)
-    checked = [_checked(*each) for each in named]
+    keyed_values = zip(parameters, values, parameter_names(parameters), strict=True)
+    checked = [_validate_argument(*each) for each in keyed_values]
     return encode(_codec_types(parameters), checked)
 
 
-def has_amount_text(parameter: Value, value: Any) -> bool:
+def has_amount_text(parameter: AbiParameter, value: Any) -> bool:
     """Return whether a valid argument gives any integer as text, like "1 ether"."""
     if parameter.kind.endswith("]"):
-        return any(has_amount_text(_item_of(parameter)[0], each) for each in value)
+        return any(
+            has_amount_text(_array_item_type(parameter)[0], each) for each in value
+        )
     if parameter.parts:
-        fields = _fields(keys_of(parameter.parts), value)
+        fields = _validate_fields(parameter_names(parameter.parts), value)
         return any(map(has_amount_text, parameter.parts, fields))
     return "int" in parameter.kind and isinstance(value, str)
 
 
-def topic_of(parameter: Value, value: Any) -> bytes:
+def indexed_topic(parameter: AbiParameter, value: Any) -> bytes:
     """Return the hash that a log stores for an indexed string, bytes, array or struct.
 
     Raises ArgumentError. Source: "Encoding of Indexed Event Parameters" in the Solidity
     documentation.
     """
-    checked = _checked(parameter, value, parameter.name)
+    checked = _validate_argument(parameter, value, parameter.name)
     is_raw = parameter.kind in ("string", "bytes")
-    return keccak.keccak256(checked if is_raw else _in_place(parameter, checked))
+    return keccak.keccak256(checked if is_raw else _encode_in_place(parameter, checked))
 
 
-def _in_place(parameter: Value, checked: Any) -> bytes:
+def _encode_in_place(parameter: AbiParameter, checked: Any) -> bytes:
     from eth_abi.abi import encode
 
     if parameter.kind.endswith("]"):
-        return b"".join(_in_place(_item_of(parameter)[0], each) for each in checked)
+        return b"".join(
+            _encode_in_place(_array_item_type(parameter)[0], each) for each in checked
+        )
     if parameter.parts:
-        return b"".join(map(_in_place, parameter.parts, checked))
+        return b"".join(map(_encode_in_place, parameter.parts, checked))
     if parameter.kind in ("string", "bytes"):
         return bytes(checked) + bytes(-len(checked) % 32)
     return encode(_codec_types([parameter]), [checked])
 
 
-def decode(parameters: Sequence[Value], data: bytes) -> Struct:
+def decode(parameters: Sequence[AbiParameter], data: bytes) -> Struct:
     """Decode ABI data into a Struct. Raises ValueError if the data does not match."""
     from eth_abi.abi import decode
     from eth_abi.exceptions import DecodingError
 
     try:
-        found = decode(_codec_types(parameters), data)
+        decoded = decode(_codec_types(parameters), data)
     except (DecodingError, OverflowError) as error:
         raise ValueError(str(error)) from None
-    return struct_of(keys_of(parameters), list(map(_native, parameters, found)))
+    return make_struct(
+        parameter_names(parameters), list(map(_to_python_value, parameters, decoded))
+    )
 
 
-def _codec_types(parameters: Sequence[Value]) -> list[str]:
+def _codec_types(parameters: Sequence[AbiParameter]) -> list[str]:
     return [
-        re.sub("string|function", lambda found: AS_BYTES[found[0]], parameter.kind)
+        re.sub(
+            "string|function", lambda found: BYTES_CODEC_TYPES[found[0]], parameter.kind
+        )
         for parameter in parameters
     ]
 
 
-def _item_of(array: Value) -> tuple[Value, str]:
+def _array_item_type(array: AbiParameter) -> tuple[AbiParameter, str]:
     """Return an array type's item type and its length as a string. The length is "" for
     a dynamic array.
     """
@@ -291,47 +299,54 @@ def _item_of(array: Value) -> tuple[Value, str]:
     return array._replace(kind=kind), length
 
 
-def _native(parameter: Value, value: Any) -> Any:
+def _to_python_value(parameter: AbiParameter, value: Any) -> Any:
     if parameter.kind.endswith("]"):
-        item, _ = _item_of(parameter)
-        return Array(_native(item, each) for each in value)
+        item, _ = _array_item_type(parameter)
+        return Array(_to_python_value(item, each) for each in value)
     if parameter.parts:
-        values = list(map(_native, parameter.parts, value))
-        return struct_of(keys_of(parameter.parts), values)
+        values = list(map(_to_python_value, parameter.parts, value))
+        return make_struct(parameter_names(parameter.parts), values)
     if parameter.kind == "string":
         return value.decode(errors="surrogateescape")
     if isinstance(value, bytes):
         return Bytes(value)
     if parameter.kind == "address":
-        return address_of(value)
+        return to_address(value)
     return Integer(value) if _is_integer(value) else value
 
 
-def _checked(parameter: Value, value: Any, path: str) -> Any:
+def _validate_argument(parameter: AbiParameter, value: Any, path: str) -> Any:
     """Validate an argument and convert it to the form that eth_abi expects.
 
     `path` is the argument's name in error messages.
     """
     try:
         if parameter.kind.endswith("]"):
-            item, length = _item_of(parameter)
-            items = _sequence(value, int(length) if length else None)
-            return [_checked(item, v, f"{path}[{at}]") for at, v in enumerate(items)]
+            item, length = _array_item_type(parameter)
+            items = _validate_sequence(value, int(length) if length else None)
+            return [
+                _validate_argument(item, v, f"{path}[{at}]")
+                for at, v in enumerate(items)
+            ]
         if parameter.parts:
-            keys = keys_of(parameter.parts)
-            fields = zip(parameter.parts, _fields(keys, value), keys, strict=True)
-            return [_checked(part, v, f"{path}.{key}") for part, v, key in fields]
-        return _atom(parameter.kind, value)
+            keys = parameter_names(parameter.parts)
+            fields = zip(
+                parameter.parts, _validate_fields(keys, value), keys, strict=True
+            )
+            return [
+                _validate_argument(part, v, f"{path}.{key}") for part, v, key in fields
+            ]
+        return _validate_atomic(parameter.kind, value)
     except ArgumentError:
         raise
     except ValueError as error:
         raise ArgumentError(
-            f"argument {path} of type {parameter.kind} cannot be {shown(value)}: "
+            f"argument {path} of type {parameter.kind} cannot be {short_repr(value)}: "
             f"{error}"
         ) from None
 
 
-def _sequence(value: Any, length: int | None) -> Sequence[Any]:
+def _validate_sequence(value: Any, length: int | None) -> Sequence[Any]:
     if not isinstance(value, Sequence) or isinstance(value, str | bytes | bytearray):
         raise ValueError("expected a list or a tuple")
     if length not in (None, len(value)):
@@ -339,26 +354,26 @@ def _sequence(value: Any, length: int | None) -> Sequence[Any]:
     return value
 
 
-def _fields(keys: Sequence[str], value: Any) -> Sequence[Any]:
+def _validate_fields(keys: Sequence[str], value: Any) -> Sequence[Any]:
     if not isinstance(value, Mapping):
-        return _sequence(value, len(keys))
+        return _validate_sequence(value, len(keys))
     if set(value) != set(keys):
         raise ValueError(f"expected exactly the fields {', '.join(keys)}")
     return [value[key] for key in keys]
 
 
-def _atom(kind: str, value: Any) -> Any:
+def _validate_atomic(kind: str, value: Any) -> Any:
     if kind == "address":
-        return _checked_address(value)
+        return _validate_address(value)
     if kind == "string":
         if not isinstance(value, str):
             raise ValueError("expected a str")
         return value.encode(errors="surrogateescape")
-    sized = SIZED.fullmatch(AS_BYTES.get(kind, kind))
+    sized = SIZED_TYPE_PATTERN.fullmatch(BYTES_CODEC_TYPES.get(kind, kind))
     if sized and sized[1] == "bytes":
-        return _checked_bytes(value, int(sized[2] or 0))
+        return _validate_bytes(value, int(sized[2] or 0))
     if sized:
-        return _checked_integer(value, int(sized[2] or 256), sized[1] == "int")
+        return _validate_integer(value, int(sized[2] or 256), sized[1] == "int")
     from eth_abi.abi import is_encodable
 
     if not is_encodable(kind, value):
@@ -366,18 +381,18 @@ def _atom(kind: str, value: Any) -> Any:
     return value
 
 
-def _checked_address(value: Any) -> bytes:
-    digits = _digits_of(value)
+def _validate_address(value: Any) -> bytes:
+    digits = _address_digits(value)
     if digits is None:
         raise ValueError("expected an address, an account or a contract")
     typed = value[-len(digits) :] if isinstance(value, str) else digits
-    if typed not in (digits, digits.upper()) and typed != address_of(digits)[2:]:
+    if typed not in (digits, digits.upper()) and typed != to_address(digits)[2:]:
         raise ValueError("its checksum is wrong")
     return bytes.fromhex(digits)
 
 
-def _checked_bytes(value: Any, size: int) -> bytes:
-    if isinstance(value, str) and (digits := HEX.fullmatch(value)):
+def _validate_bytes(value: Any, size: int) -> bytes:
+    if isinstance(value, str) and (digits := HEX_PATTERN.fullmatch(value)):
         value = bytes.fromhex(digits[1])
     if not isinstance(value, bytes | bytearray | memoryview):
         raise ValueError("expected bytes, or hex digits after 0x")
@@ -386,15 +401,15 @@ def _checked_bytes(value: Any, size: int) -> bytes:
     return bytes(value)
 
 
-def _checked_integer(value: Any, bits: int, is_signed: bool) -> int:
+def _validate_integer(value: Any, bits: int, is_signed: bool) -> int:
     if isinstance(value, str) and (wei := parse_amount(value)) is not None:
         if wei.denominator != 1:
             raise ValueError("it is not a whole number of wei")
         value = int(wei)
     if not _is_integer(value):
         raise ValueError("expected an int, or an amount such as '1.5 ether'")
-    least, end = (-(2 ** (bits - 1)), 2 ** (bits - 1)) if is_signed else (0, 2**bits)
-    if not least <= value < end:
+    minimum, end = (-(2 ** (bits - 1)), 2 ** (bits - 1)) if is_signed else (0, 2**bits)
+    if not minimum <= value < end:
         raise ValueError("it is out of range")
     return int(value)
 

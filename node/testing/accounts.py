@@ -9,7 +9,7 @@ from eth_account import Account
 from eth_account.signers.local import LocalAccount
 from eth_keys.datatypes import PrivateKey
 
-from chandlery.node.testing.abi import HasAddress, address_of
+from chandlery.node.testing.abi import HasAddress, to_address
 
 MAX_CACHED_ACCOUNTS = 1_000
 
@@ -25,8 +25,8 @@ class DevAccount(HasAddress, LocalAccount):
 
 
 @lru_cache(MAX_CACHED_ACCOUNTS)
-def account_of(secret: bytes) -> DevAccount:
+def account_from_key(secret: bytes) -> DevAccount:
     """Return the account of a 32-byte private key."""
     account = DevAccount(PrivateKey(secret), Account)  # type: ignore[arg-type]
-    account._address = address_of(account.address)  # type: ignore[assignment]
+    account._address = to_address(account.address)  # type: ignore[assignment]
     return account

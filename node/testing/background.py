@@ -17,7 +17,7 @@ T = TypeVar("T")
 STOP_TIMEOUT_S = 10.0
 
 
-class Background:
+class BackgroundLoop:
     """An event loop that runs on a background thread."""
 
     def __init__(self) -> None:

@@ -3,14 +3,14 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from chandlery.common.documents import MAX_DEPTH, did_you_mean
-from chandlery.node.devchain.sources.interfaces import Abi, AbiEntry, shown
+from chandlery.common.documents import MAX_NESTING_DEPTH, did_you_mean
+from chandlery.node.devchain.sources.interfaces import Abi, AbiEntry, format_value
 from chandlery.node.testing import abi
 from chandlery.node.testing.abi import ArgumentError
 from chandlery.node.testing.comparable import parse_amount
 from chandlery.node.testing.reverts import chain_error
 
-OPTIONS = ("sender", "value", "gas")
+TRANSACTION_OPTIONS = ("sender", "value", "gas")
 """The keyword arguments that set fields of the transaction. If the contract function
 has a parameter of the same name, the keyword fills that parameter instead.
 """
@@ -19,10 +19,10 @@ AMOUNT_FIELDS = frozenset(
 )
 CHEAT_PREFIXES = ("anvil_", "hardhat_", "evm_")
 MAX_JSON_INTEGER = 2**53
-READS = ("view", "pure")
+READ_ONLY_MUTABILITIES = ("view", "pure")
 
 
-class Bound(NamedTuple):
+class BoundCall(NamedTuple):
     """A contract call after its arguments were matched to a function: the function's
     ABI entry, the encoded arguments and the transaction options.
     """
@@ -37,31 +37,34 @@ class Bound(NamedTuple):
 
 def is_view(item: Mapping[str, Any]) -> bool:
     """Return whether a function is read-only (`constant` before Solidity 0.5)."""
-    return item.get("stateMutability") in READS or item.get("constant") is True
+    return (
+        item.get("stateMutability") in READ_ONLY_MUTABILITIES
+        or item.get("constant") is True
+    )
 
 
-def bind(
+def bind_arguments(
     title: str, overloads: Abi, arguments: Sequence[Any], named: Mapping[str, Any]
-) -> Bound:
+) -> BoundCall:
     """Match the arguments to a contract function's overloads, and encode them.
 
     Raises ArgumentError if no overload fits, or if the choice is ambiguous.
     """
-    fitting, problems = [], []
+    matching, problems = [], []
     for item in overloads:
         try:
-            fitting.append(_bound(item, arguments, named))
+            matching.append(_bind_to_overload(item, arguments, named))
         except ArgumentError as error:
             problems.append(f"{title}{_parameter_list(item)}: {error}")
-    if not fitting:
+    if not matching:
         raise ArgumentError("\n".join(problems))
     # Text goes to an overload with a string parameter before it counts as an amount.
-    fitting = [bound for bound in fitting if not bound.has_amount_text] or fitting
+    matching = [bound for bound in matching if not bound.has_amount_text] or matching
     # Prefer the overload that treats the most keywords as transaction options. For
     # example, a contract may have both deposit() and deposit(uint256 value). Then
     # `deposit(value=1)` calls deposit() and sends 1 wei.
-    most = max(len(bound.options) for bound in fitting)
-    first, *others = (bound for bound in fitting if len(bound.options) == most)
+    max_options = max(len(bound.options) for bound in matching)
+    first, *others = (bound for bound in matching if len(bound.options) == max_options)
     if others:
         names = [bound.signature for bound in (first, *others)]
         raise ArgumentError(
@@ -72,28 +75,28 @@ def bind(
 
 
 def _parameter_list(item: Mapping[str, Any]) -> str:
-    inputs = AbiEntry.of(item).inputs
+    inputs = AbiEntry.from_json(item).inputs
     return f"({', '.join(f'{each.kind} {each.name}'.strip() for each in inputs)})"
 
 
-def _bound(
-    item: Mapping[str, Any], arguments: Sequence[Any], named: Mapping[str, Any]
-) -> Bound:
-    entry = AbiEntry.of(item)
+def _bind_to_overload(
+    item: Mapping[str, Any], arguments: Sequence[Any], kwargs: Mapping[str, Any]
+) -> BoundCall:
+    entry = AbiEntry.from_json(item)
     inputs = entry.inputs
-    keys = abi.keys_of(inputs)
+    keys = abi.parameter_names(inputs)
     if len(arguments) > len(keys):
         raise ArgumentError(f"expected {len(keys)} arguments, got {len(arguments)}")
     unfilled = keys[len(arguments) :]
-    options = {name: value for name, value in named.items() if name not in unfilled}
+    options = {name: value for name, value in kwargs.items() if name not in unfilled}
     for name in options:
-        if name in OPTIONS:
+        if name in TRANSACTION_OPTIONS:
             continue
         if name in keys:
             raise ArgumentError(f"argument {name} is given twice")
-        hint = did_you_mean(name, {*keys, *OPTIONS})
+        hint = did_you_mean(name, {*keys, *TRANSACTION_OPTIONS})
         raise ArgumentError(f"unknown keyword {name}; {hint}")
-    if missing := [key for key in unfilled if key not in named]:
+    if missing := [key for key in unfilled if key not in kwargs]:
         raise ArgumentError(f"missing argument {', '.join(missing)}")
     is_payable = item.get("stateMutability") == "payable" or item.get("payable")
     if is_payable and "value" in unfilled:
@@ -101,79 +104,87 @@ def _bound(
             "value= could be the parameter of that name or the ether to send: pass the "
             "parameter by position, and the ether as value="
         )
-    values = [*arguments, *(named[key] for key in unfilled)]
+    values = [*arguments, *(kwargs[key] for key in unfilled)]
     encoded = abi.encode(inputs, values)
     has_text = any(map(abi.has_amount_text, inputs, values))
-    return Bound(item, encoded, options, has_text, entry.signature)
+    return BoundCall(item, encoded, options, has_text, entry.signature)
 
 
-def request_of(options: Mapping[str, Any], default_sender: str) -> dict[str, str]:
+def options_to_request(
+    options: Mapping[str, Any], default_sender: str
+) -> dict[str, str]:
     """Convert `sender`, `value` and `gas` to JSON-RPC fields. Raises ArgumentError."""
     sender, gas = options.get("sender"), options.get("gas")
     request = {
-        "from": default_sender if sender is None else abi.address_of(sender),
-        "value": hex(abi.wei_of(options.get("value", 0))),
+        "from": default_sender if sender is None else abi.to_address(sender),
+        "value": hex(abi.to_wei(options.get("value", 0))),
     }
     if gas is not None:
         if not isinstance(gas, int) or isinstance(gas, bool) or gas < 0:
-            raise ArgumentError(f"gas={abi.shown(gas)} is not a number of gas units")
+            raise ArgumentError(
+                f"gas={abi.short_repr(gas)} is not a number of gas units"
+            )
         request["gas"] = hex(gas)
     return request
 
 
-def as_json(method: str, params: Sequence[Any]) -> list[Any]:
+def params_to_json(method: str, params: Sequence[Any]) -> list[Any]:
     """Convert the accounts, contracts, bytes and amounts in JSON-RPC parameters.
 
     An amount such as "1 ether" is converted in a cheat method's parameters and in the
     fields of a transaction. Raises ArgumentError for an invalid amount.
     """
     is_cheat = method.startswith(CHEAT_PREFIXES)
-    return [_as_json(each, is_cheat, MAX_DEPTH) for each in params]
+    return [_value_to_json(each, is_cheat, MAX_NESTING_DEPTH) for each in params]
 
 
-def _as_json(value: Any, is_amount: bool, depth: int) -> Any:
+def _value_to_json(value: Any, is_amount: bool, depth: int) -> Any:
     if isinstance(value, str):
         is_amount = is_amount and parse_amount(value) is not None
-        return hex(abi.wei_of(value)) if is_amount else value
+        return hex(abi.to_wei(value)) if is_amount else value
     if isinstance(value, int):
         return hex(value) if is_amount and value > MAX_JSON_INTEGER else value
     if isinstance(value, bytes):
         return f"0x{bytes(value).hex()}"
     if isinstance(value, dict) and depth:
         return {
-            _as_json(key, False, 0): _as_json(each, key in AMOUNT_FIELDS, depth - 1)
+            _value_to_json(key, False, 0): _value_to_json(
+                each, key in AMOUNT_FIELDS, depth - 1
+            )
             for key, each in value.items()
         }
     if isinstance(value, list | tuple) and depth:
-        return [_as_json(each, False, depth - 1) for each in value]
+        return [_value_to_json(each, False, depth - 1) for each in value]
     address = getattr(value, "address", None)
     return str(address) if isinstance(address, str) else value
 
 
-def transaction_of(request: Mapping[str, Any], default_sender: str) -> dict[str, Any]:
+def to_transaction_object(
+    request: Mapping[str, Any], default_sender: str
+) -> dict[str, Any]:
     """Return a transaction object with a sender, and with hex strings for numbers."""
-    given = {name: value for name, value in request.items() if value is not None}
-    [fields] = as_json("", [{"from": default_sender, **given}])
+    set_fields = {name: value for name, value in request.items() if value is not None}
+    [fields] = params_to_json("", [{"from": default_sender, **set_fields}])
     return {
         name: hex(value) if isinstance(value, int) else value
         for name, value in fields.items()
     }
 
 
-def returned(outputs: Abi, data: str) -> Any:
+def decode_return_data(outputs: Abi, data: str) -> Any:
     """Decode return data to None, a single value or a Struct of several values.
 
     Raises DevChainError if the data does not match `outputs`.
     """
-    parameters = AbiEntry.of({"outputs": outputs}).outputs
+    parameters = AbiEntry.from_json({"outputs": outputs}).outputs
     raw = bytes.fromhex(data[2:])
     try:
         values = abi.decode(parameters, raw)
     except ValueError as error:
         kinds = ",".join(parameter.kind for parameter in parameters)
-        what = f"{shown(raw)} ({error})" if raw else "no data"
+        description = f"{format_value(raw)} ({error})" if raw else "no data"
         raise chain_error(
-            f"the contract returned {what}, but its ABI declares ({kinds}): is this "
-            "the right interface for the address?"
+            f"the contract returned {description}, but its ABI declares ({kinds}): is "
+            "this the right interface for the address?"
         ) from None
     return values[0] if len(values) == 1 else values or None

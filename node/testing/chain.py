@@ -15,30 +15,34 @@ from typing import TYPE_CHECKING, Any, Self
 import orjson
 
 from chandlery.node.chain.block import decode_receipt
-from chandlery.node.devchain.blocks import Step
+from chandlery.node.devchain.blocks import ChainStep
 from chandlery.node.devchain.clock import AUTO
 from chandlery.node.devchain.history import (
     Checkpoints,
-    Made,
-    made_by,
-    repeat,
+    RecordedStep,
+    attach_receipts,
+    replay_steps,
 )
 from chandlery.node.devchain.node import DevNode, DevSettings
-from chandlery.node.devchain.output import EXPLAINED, SEND, Explained
+from chandlery.node.devchain.output import EXPLAINED_METHODS, SEND_METHOD, Explanation
 from chandlery.node.devchain.sources.project import Project
-from chandlery.node.devchain.transact import TRANSACT
+from chandlery.node.devchain.transact import TRANSACT_METHOD
 from chandlery.node.primitives.types import Hash32
-from chandlery.node.testing.abi import Account, Amount, address_of, wei_of
-from chandlery.node.testing.background import Background
-from chandlery.node.testing.calls import as_json
-from chandlery.node.testing.contracts import Deploying
+from chandlery.node.testing.abi import Account, Amount, to_address, to_wei
+from chandlery.node.testing.background import BackgroundLoop
+from chandlery.node.testing.calls import params_to_json
+from chandlery.node.testing.contracts import ContractMethods
 from chandlery.node.testing.isolated import Isolated, SavedState
 from chandlery.node.testing.lazy_imports import (
+    defer_pairing_imports,
     import_eth_account,
     import_web3,
-    no_pairings,
 )
-from chandlery.node.testing.reverts import DevChainError, chain_error, is_failure
+from chandlery.node.testing.reverts import (
+    DevChainError,
+    chain_error,
+    is_execution_failure,
+)
 
 if TYPE_CHECKING:
     from eth_account.signers.local import LocalAccount
@@ -47,26 +51,26 @@ if TYPE_CHECKING:
     from chandlery.node.testing.web3_clients import InProcessWeb3
 
 
-MAX_EXPLAINED = 20
+MAX_REPORTED_FAILURES = 20
 """Limits the size of a failed test's report. The report lists at most this many failed
 calls, and the failed transactions of at most this many blocks.
 """
-SETTINGS = {field.name for field in fields(DevSettings)}
-ACCEPTED: dict[object, tuple[type, ...]] = {
+SETTING_NAMES = {field.name for field in fields(DevSettings)}
+ACCEPTED_TYPES: dict[object, tuple[type, ...]] = {
     bool: (bool, int),
     int: (int,),
     int | None: (int, type(None)),
     float: (float, int, type(None)),
 }
 """Maps a DevSettings field's type annotation to the Python types accepted for it."""
-AMOUNTS = ("balance", "base_fee", "gas_price")
+AMOUNT_SETTINGS = ("balance", "base_fee", "gas_price")
 """The settings that take an amount such as "1 gwei"."""
-FORK = "fork_"
-OPEN: list["InProcessChain"] = []
+FORK_SETTING_PREFIX = "fork_"
+OPEN_CHAINS: list["InProcessChain"] = []
 """All open dev chains in this process. The pytest plugin restores their state after
 each test.
 """
-REQUEST_TRACES: ContextVar[list[Explained] | None] = ContextVar(
+REQUEST_TRACES: ContextVar[list[Explanation] | None] = ContextVar(
     "REQUEST_TRACES", default=None
 )
 """Collects the execution traces of the JSON-RPC request in progress, so that an error
@@ -80,7 +84,7 @@ class HardforkWarning(UserWarning):
     """
 
 
-class InProcessChain(Deploying):
+class InProcessChain(ContractMethods):
     """An in-process dev chain, as the `devchain` fixture provides it.
 
     All methods can be called from any thread. Use `DevChain` to create a chain
@@ -89,23 +93,25 @@ class InProcessChain(Deploying):
 
     def __init__(
         self,
-        background: Background,
+        background: BackgroundLoop,
         settings: DevSettings,
         on_open: Callable[[DevNode], None] | None = None,
     ) -> None:
         self._background = background
-        with no_pairings():
+        with defer_pairing_imports():
             self._node = background.run(DevNode.open(settings))
         if on_open is not None:
             on_open(self._node)
         self._checkpoints = Checkpoints(self._node.snapshots)
         self.is_closed = False
-        self._asked = 0
-        self._rest: SavedState | None = None
-        self._began_at = 0
-        self._printed: deque[str] = deque()
-        self._refused: deque[tuple[str, Explained]] = deque(maxlen=MAX_EXPLAINED)
-        self._node.report.on_explained.subscribe(self._note)
+        self._request_count = 0
+        self._saved_state: SavedState | None = None
+        self._test_start_height = 0
+        self._console_lines: deque[str] = deque()
+        self._failed_calls: deque[tuple[str, Explanation]] = deque(
+            maxlen=MAX_REPORTED_FAILURES
+        )
+        self._node.report.on_explained.subscribe(self._on_explanation)
         self._url: str | None = None
         self._client: InProcessWeb3 | None = None
         self._hints: deque[str] = deque()
@@ -113,13 +119,13 @@ class InProcessChain(Deploying):
         self._node.calls.prices_calls = self._node.chain.runs_inline = True
         self._is_in_example = False
         super().__init__(settings.sources)
-        OPEN.append(self)
+        OPEN_CHAINS.append(self)
 
     def close(self) -> None:
         """Close the chain and its server. Closing it again does nothing."""
         if not self.is_closed:
             self.is_closed = True
-            OPEN.remove(self)
+            OPEN_CHAINS.remove(self)
             self._background.run(self._node.close())
 
     # -- clients
@@ -131,19 +137,19 @@ class InProcessChain(Deploying):
         Raises Reverted if a contract fails, DevChainError for any other error response,
         and TypeError if a parameter cannot be encoded as JSON.
         """
-        given = as_json(method, params)
-        request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": given}
+        json_params = params_to_json(method, params)
+        request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": json_params}
         # Use orjson, because it raises an error for input that would crash the process
         # in the standard json module.
         body = orjson.dumps(request, option=orjson.OPT_NON_STR_KEYS)
-        heard: list[Explained] = []
-        answer = json.loads(self._answer(body, heard))
+        traces: list[Explanation] = []
+        answer = json.loads(self._handle_request(body, traces))
         if "error" not in answer:
             return answer["result"]
-        if not is_failure(answer["error"]):
+        if not is_execution_failure(answer["error"]):
             raise DevChainError(answer["error"])
-        explained = next((each for each in heard if each.failure), None)
-        raise self.reverted(answer["error"], explained)
+        explained = next((each for each in traces if each.failure), None)
+        raise self.to_reverted_error(answer["error"], explained)
 
     @property
     def w3(self) -> "InProcessWeb3":
@@ -155,7 +161,7 @@ class InProcessChain(Deploying):
             import_web3()
             from chandlery.node.testing.web3_clients import InProcessWeb3
 
-            self._client = InProcessWeb3(self._answer, self._addresses[0])
+            self._client = InProcessWeb3(self._handle_request, self._addresses[0])
         return self._client
 
     def client(self) -> "InProcessWeb3":
@@ -168,7 +174,9 @@ class InProcessChain(Deploying):
 
         from chandlery.node.testing.web3_clients import AsyncInProcessProvider
 
-        client: AsyncWeb3[Any] = AsyncWeb3(AsyncInProcessProvider(self._answer_async))
+        client: AsyncWeb3[Any] = AsyncWeb3(
+            AsyncInProcessProvider(self._handle_request_async)
+        )
         client.eth.default_account = Web3.to_checksum_address(self._addresses[0])
         return client
 
@@ -194,9 +202,9 @@ class InProcessChain(Deploying):
         By default there are ten, with 10,000 ether each.
         """
         import_eth_account()
-        from chandlery.node.testing.accounts import account_of
+        from chandlery.node.testing.accounts import account_from_key
 
-        return [account_of(key.secret) for key in self._node.keys]
+        return [account_from_key(key.secret) for key in self._node.keys]
 
     # -- shortcuts for cheat methods
 
@@ -218,15 +226,17 @@ class InProcessChain(Deploying):
         Raises DevChainError if the snapshot no longer exists.
         """
         if not self.request("evm_revert", snapshot):
-            gone = f"snapshot {snapshot} is used up: each can be reverted to once"
-            raise chain_error(gone)
+            used_up_message = (
+                f"snapshot {snapshot} is used up: each can be reverted to once"
+            )
+            raise chain_error(used_up_message)
 
     def isolated(self) -> Isolated:
         """Return a context manager that undoes all changes to the chain on exit.
 
         Even resets are undone. If the `with` body raises an exception, a note on that
-        exception lists the failed transactions. Exiting raises CannotBringBack if the
-        earlier state cannot be restored.
+        exception lists the failed transactions. Exiting raises CheckpointRestoreError
+        if the earlier state cannot be restored.
         """
         return Isolated(self)
 
@@ -237,10 +247,15 @@ class InProcessChain(Deploying):
         Source lines are included where known, and the last failure has its call tree.
         Return "" if no transaction failed.
         """
-        found = [*self._refused, *self._background.run(self._failed_in_blocks())]
-        lines = [_shown(*each) for each in found]
-        if found and (failed := found[-1][1].failed):
-            lines.append(textwrap.indent(self._known.call_tree(failed)(), "    "))
+        all_failures = [
+            *self._failed_calls,
+            *self._background.run(self._failed_in_blocks()),
+        ]
+        lines = [_format_failure(*each) for each in all_failures]
+        if all_failures and (failed := all_failures[-1][1].failed):
+            lines.append(
+                textwrap.indent(self._known_contracts.call_tree(failed)(), "    ")
+            )
         return "\n".join(lines)
 
     def set_balance(self, account: Account, wei: Amount) -> None:
@@ -248,11 +263,11 @@ class InProcessChain(Deploying):
 
         Raises ArgumentError for an invalid address or amount.
         """
-        self.request("anvil_setBalance", address_of(account), hex(wei_of(wei)))
+        self.request("anvil_setBalance", to_address(account), hex(to_wei(wei)))
 
     def impersonate(self, account: Account) -> None:
         """Allow `eth_sendTransaction` to send from `account` without its key."""
-        self.request("anvil_impersonateAccount", address_of(account))
+        self.request("anvil_impersonateAccount", to_address(account))
 
     def increase_time(self, seconds: int) -> None:
         """Advance the clock by `seconds` without mining a block.
@@ -265,63 +280,69 @@ class InProcessChain(Deploying):
 
     # -- saving and restoring the state, for `isolated()`
 
-    def keep(self) -> SavedState:
-        """Save the chain's current state; pass the result to `bring_back` later."""
-        if self._rest is None or self._rest.asked != self._asked or self._is_driven:
-            self._rest = self._background.run(self._now())
-        self._began_at = self._node.chain.head.number
-        self._refused.clear()
-        return self._rest
+    def save_state(self) -> SavedState:
+        """Save the chain's current state; pass the result to `restore_state` later."""
+        if (
+            self._saved_state is None
+            or self._saved_state.asked != self._request_count
+            or self._can_change_externally
+        ):
+            self._saved_state = self._background.run(self._capture_state())
+        self._test_start_height = self._node.chain.head.number
+        self._failed_calls.clear()
+        return self._saved_state
 
-    def bring_back(self, rest: SavedState) -> None:
-        """Restore a state that `keep` returned. Raises CannotBringBack."""
-        if rest.asked != self._asked or self._is_driven:
+    def restore_state(self, rest: SavedState) -> None:
+        """Restore a state that `keep` returned. Raises CheckpointRestoreError."""
+        if rest.asked != self._request_count or self._can_change_externally:
             self._background.run(self._restore(rest))
-            self._rest = rest._replace(asked=self._asked)
+            self._saved_state = rest._replace(asked=self._request_count)
         self._client = self.last_receipt = None
 
-    def is_at(self, rest: SavedState) -> bool:
+    def is_in_state(self, rest: SavedState) -> bool:
         """Return whether the chain is still in the saved state `rest`."""
-        return self._background.run(self._now())[1:] == rest[1:]
+        return self._background.run(self._capture_state())[1:] == rest[1:]
 
     @property
-    def steps(self) -> list[Step]:
+    def steps(self) -> list[ChainStep]:
         """The changes (blocks, edits and so on) that led to the current state."""
         return self._checkpoints.steps
 
-    def made_by(self, steps: Sequence[Step]) -> list[Made]:
+    def attach_receipts(self, steps: Sequence[ChainStep]) -> list[RecordedStep]:
         """Attach the transaction receipts to each block in `steps`.
 
         `steps` must be the most recent changes to the chain. Pass the result to
-        `repeat` to replay those changes.
+        `replay_steps` to replay those changes.
         """
-        return made_by(self._node.chain, steps)
+        return attach_receipts(self._node.chain, steps)
 
-    def repeat(self, made: Sequence[Made]) -> bool:
+    def replay_steps(self, made: Sequence[RecordedStep]) -> bool:
         """Replay blocks and state edits that were undone.
 
         Return False, and change nothing, if a transaction would get a different
         receipt.
         """
-        self._asked += 1
-        return self._background.run(repeat(self._node.chain, made))
+        self._request_count += 1
+        return self._background.run(replay_steps(self._node.chain, made))
 
     @property
-    def _is_driven(self) -> bool:
+    def _can_change_externally(self) -> bool:
         """Whether the chain can change without a request from this process.
 
         That is possible if the chain serves HTTP or mines blocks at an interval.
         """
-        return self._url is not None or self._node.sealer.interval_s > 0
+        return self._url is not None or self._node.interval_miner.interval_s > 0
 
-    async def _now(self) -> SavedState:
-        chain, interval_s = self._node.chain, self._node.sealer.interval_s
+    async def _capture_state(self) -> SavedState:
+        chain, interval_s = self._node.chain, self._node.interval_miner.interval_s
         settings = chain.automine, interval_s, chain.impersonates_all
-        return SavedState(self._asked, await self._checkpoints.keep(), *settings)
+        return SavedState(
+            self._request_count, await self._checkpoints.capture(), *settings
+        )
 
     async def _restore(self, rest: SavedState) -> None:
-        chain, sealer = self._node.chain, self._node.sealer
-        await self._node.report.settled()
+        chain, sealer = self._node.chain, self._node.interval_miner
+        await self._node.report.wait_until_idle()
         if sealer.interval_s != rest.interval_s:
             sealer.set_interval(rest.interval_s)
         chain.automine, chain.impersonates_all = rest.automine, rest.impersonates_all
@@ -333,53 +354,55 @@ class InProcessChain(Deploying):
     def _addresses(self) -> list[bytes]:
         return [key.address for key in self._node.keys]
 
-    def _answer(self, body: bytes, heard: list[Explained] | None = None) -> bytes:
+    def _handle_request(
+        self, body: bytes, traces: list[Explanation] | None = None
+    ) -> bytes:
         self._isolate_example()
-        answer = self._background.run(self._dispatch(body, heard))
-        self._print()
+        answer = self._background.run(self._dispatch(body, traces))
+        self._flush_console_output()
         return answer
 
-    async def _answer_async(self, body: bytes) -> bytes:
+    async def _handle_request_async(self, body: bytes) -> bytes:
         self._isolate_example()
         answer = await self._background.call(self._dispatch(body))
-        self._print()
+        self._flush_console_output()
         return answer
 
     async def _dispatch(
-        self, body: bytes, heard: list[Explained] | None = None
+        self, body: bytes, traces: list[Explanation] | None = None
     ) -> bytes:
-        self._asked += 1
-        REQUEST_TRACES.set(heard)
-        answer = await self._node.dispatcher.answer(body) or b""
-        await self._node.report.settled()
+        self._request_count += 1
+        REQUEST_TRACES.set(traces)
+        answer = await self._node.dispatcher.handle(body) or b""
+        await self._node.report.wait_until_idle()
         return answer
 
-    def _note(self, told: tuple[str, Explained]) -> None:
-        source, explained = told
-        self._printed += explained.printed
-        heard = REQUEST_TRACES.get()
-        if heard is not None:
-            heard.append(explained)
+    def _on_explanation(self, labelled_trace: tuple[str, Explanation]) -> None:
+        source, explained = labelled_trace
+        self._console_lines += explained.printed
+        traces = REQUEST_TRACES.get()
+        if traces is not None:
+            traces.append(explained)
         if explained.failure:
             self.last_failure = explained
         # Issue hard fork hints as warnings only if the call succeeded. A failed call
         # already has the hints in its exception.
         else:
             self._hints += explained.hints
-        if explained.failure and source in EXPLAINED:
-            self._refused.append((source, explained))
+        if explained.failure and source in EXPLAINED_METHODS:
+            self._failed_calls.append((source, explained))
 
-    def _print(self) -> None:
+    def _flush_console_output(self) -> None:
         """Print the contracts' queued console output, and issue queued warnings.
 
         This runs on the test's thread, so that pytest captures both.
         """
-        while self._printed:
-            print(self._printed.popleft())
+        while self._console_lines:
+            print(self._console_lines.popleft())
         while self._hints:
             warnings.warn(self._hints.popleft(), HardforkWarning, _user_stack_level())
 
-    def explanation_of(self, transaction: str) -> Explained | None:
+    def explain_transaction(self, transaction: str) -> Explanation | None:
         """Return a mined transaction's console output and failure reason, or None if it
         cannot be traced.
         """
@@ -390,12 +413,12 @@ class InProcessChain(Deploying):
 
         `transaction` is its hash as a hex string.
         """
-        explained = self.explanation_of(transaction)
+        explained = self.explain_transaction(transaction)
         return explained.line if explained else None
 
-    def failed_since(self, height: int) -> str | None:
+    def first_failure_since(self, height: int) -> str | None:
         """Return the hash of the first failed transaction above `height`, or None."""
-        for sealed in self._node.chain.sealed.above(height):
+        for sealed in self._node.chain.sealed.blocks_above(height):
             for transaction, receipt in zip(
                 sealed.hashes, sealed.receipts, strict=True
             ):
@@ -407,7 +430,7 @@ class InProcessChain(Deploying):
     def default_sender(self) -> str:
         return f"0x{self._node.keys[0].address.hex()}"
 
-    def first_own_block(self) -> int:
+    def first_local_block(self) -> int:
         return self._node.chain.sealed.first + 1
 
     def is_sponsored(self, transaction: str) -> bool:
@@ -419,26 +442,28 @@ class InProcessChain(Deploying):
             return {}
         return {"time": hex(chain.clock.next_timestamp(chain.head.timestamp))}
 
-    async def _explain(self, transaction: bytes) -> Explained | None:
-        place = self._node.chain.sealed.locate(Hash32(transaction))
-        sealed = self._node.chain.made(place[0]) if place else None
-        if place is None or sealed is None:
+    async def _explain(self, transaction: bytes) -> Explanation | None:
+        location = self._node.chain.sealed.locate_transaction(Hash32(transaction))
+        sealed = self._node.chain.block_and_receipts(location[0]) if location else None
+        if location is None or sealed is None:
             return None
         explained = await self._node.report.explainer.explain(sealed.block)
-        return explained[place[1]] if explained else None
+        return explained[location[1]] if explained else None
 
-    async def _failed_in_blocks(self) -> list[tuple[str, Explained]]:
-        found = []
-        made = self._node.chain.sealed.above(self._began_at)
-        failed = [sealed for sealed in made if any(map(has_failed, sealed.receipts))]
-        for sealed in failed[-MAX_EXPLAINED:]:
+    async def _failed_in_blocks(self) -> list[tuple[str, Explanation]]:
+        failures = []
+        new_blocks = self._node.chain.sealed.blocks_above(self._test_start_height)
+        failed = [
+            sealed for sealed in new_blocks if any(map(has_failed, sealed.receipts))
+        ]
+        for sealed in failed[-MAX_REPORTED_FAILURES:]:
             all_explained = await self._node.report.explainer.explain(sealed.block)
             for transaction, explained in zip(
                 sealed.hashes, all_explained, strict=False
             ):
                 if explained.failure:
-                    found.append((f"0x{transaction.hex()}", explained))
-        return found
+                    failures.append((f"0x{transaction.hex()}", explained))
+        return failures
 
     def _isolate_example(self) -> None:
         """Make sure that the chain is restored after the current Hypothesis example.
@@ -451,7 +476,7 @@ class InProcessChain(Deploying):
             return
         if not control.currently_in_test_context():
             return
-        rest, self._is_in_example = self.keep(), True
+        rest, self._is_in_example = self.save_state(), True
 
         def restore() -> None:
             self._is_in_example = False
@@ -459,8 +484,8 @@ class InProcessChain(Deploying):
                 # Record the failed transactions now, because restoring the chain
                 # removes them. pytest needs them for the test's report, which it writes
                 # after the last Hypothesis example.
-                self._refused += self._background.run(self._failed_in_blocks())
-                self.bring_back(rest)
+                self._failed_calls += self._background.run(self._failed_in_blocks())
+                self.restore_state(rest)
 
         control.cleanup(restore)
 
@@ -478,25 +503,28 @@ def has_failed(receipt: bytes) -> bool:
     return not decode_receipt(receipt).succeeded
 
 
-def _shown(source: str, explained: Explained) -> str:
-    source = SEND if source == TRANSACT else source
+def _format_failure(source: str, explained: Explanation) -> str:
+    source = SEND_METHOD if source == TRANSACT_METHOD else source
     details = filter(None, (explained.line, *explained.hints))
     return "\n    ".join((f"{source}: {explained.failure}", *details))
 
 
-def with_fork(settings: dict[str, Any]) -> dict[str, Any]:
+def combine_fork_settings(settings: dict[str, Any]) -> dict[str, Any]:
     """Return the settings with all `fork_*` entries combined into one `fork` entry."""
-    named = {
-        name.removeprefix(FORK): value
+    fork_options = {
+        name.removeprefix(FORK_SETTING_PREFIX): value
         for name, value in settings.items()
-        if name.startswith(FORK)
+        if name.startswith(FORK_SETTING_PREFIX)
     }
-    if not named:
+    if not fork_options:
         return settings
-    from chandlery.node.devchain.fork_settings import named_settings
+    from chandlery.node.devchain.fork_settings import settings_from_keywords
 
-    rest = {k: v for k, v in settings.items() if not k.startswith(FORK)}
-    return {**rest, "fork": named_settings(named, settings.get("chain_id"))}
+    rest = {k: v for k, v in settings.items() if not k.startswith(FORK_SETTING_PREFIX)}
+    return {
+        **rest,
+        "fork": settings_from_keywords(fork_options, settings.get("chain_id")),
+    }
 
 
 def dev_settings(named: dict[str, Any]) -> DevSettings:
@@ -504,16 +532,18 @@ def dev_settings(named: dict[str, Any]) -> DevSettings:
 
     Raises TypeError for an unknown setting or a value of the wrong type.
     """
-    settings = with_fork(named)
-    unknown = sorted(set(settings) - SETTINGS)
+    settings = combine_fork_settings(named)
+    unknown = sorted(set(settings) - SETTING_NAMES)
     if unknown:
-        known = ", ".join(sorted(SETTINGS))
-        raise TypeError(f"unknown settings {unknown} of a dev chain; known: {known}")
-    amounts = {at: wei_of(settings[at]) for at in AMOUNTS if settings.get(at)}
+        setting_names = ", ".join(sorted(SETTING_NAMES))
+        raise TypeError(
+            f"unknown settings {unknown} of a dev chain; known: {setting_names}"
+        )
+    amounts = {at: to_wei(settings[at]) for at in AMOUNT_SETTINGS if settings.get(at)}
     settings = {"clock": AUTO, **settings, **amounts}
     _check_types(settings)
-    chosen = DevSettings(**settings)
-    return replace(chosen, rpc=replace(chosen.rpc, port=0))
+    resolved = DevSettings(**settings)
+    return replace(resolved, rpc=replace(resolved.rpc, port=0))
 
 
 def _check_types(settings: dict[str, Any]) -> None:
@@ -522,7 +552,7 @@ def _check_types(settings: dict[str, Any]) -> None:
     For example, `automine="no"` would otherwise count as True.
     """
     for field in fields(DevSettings):
-        kinds = ACCEPTED.get(field.type)
+        kinds = ACCEPTED_TYPES.get(field.type)
         value = settings.get(field.name, field.default)
         if kinds and not isinstance(value, kinds):
             # Show only the value's type, because the value may be a secret mnemonic.
@@ -539,19 +569,19 @@ class ChainCache:
     def __init__(self, on_open: Callable[[DevNode], None] | None = None) -> None:
         """Create an empty cache. `on_open` is called with each new chain's node."""
         self._on_open = on_open
-        self._background = Background()
+        self._background = BackgroundLoop()
         self._chains: dict[tuple[tuple[str, Any], ...], InProcessChain] = {}
 
     def get(self, **settings: Any) -> InProcessChain:
         """Return the chain with these DevSettings fields, creating it if necessary."""
         __tracebackhide__ = True  # Otherwise --showlocals would print the mnemonic.
-        settings = with_fork(settings)
+        settings = combine_fork_settings(settings)
         key = tuple(sorted(settings.items()))
         chain = self._chains.get(key)
         if chain is None:
-            chosen = dev_settings(settings)
-            made = InProcessChain(self._background, chosen, self._on_open)
-            chain = self._chains[key] = made
+            resolved = dev_settings(settings)
+            new_chain = InProcessChain(self._background, resolved, self._on_open)
+            chain = self._chains[key] = new_chain
         return chain
 
     def close(self) -> None:
@@ -580,7 +610,7 @@ class DevChain(InProcessChain):
     """
 
     def __init__(self, project: str | Path | None = None, **settings: Any) -> None:
-        background = Background()
+        background = BackgroundLoop()
         try:
             super().__init__(background, dev_settings(settings))
         except BaseException:

@@ -20,12 +20,12 @@ GRACE_S = 10.0
 
 def run(module: str, arguments: list[str]) -> None:
     """Run `module` as `python -m` does, until it ends or the parent exits."""
-    threading.Thread(target=_end_with_parent, name="tied", daemon=True).start()
+    threading.Thread(target=_exit_with_parent, name="tied", daemon=True).start()
     sys.argv = [module, *arguments]
     runpy.run_module(module, run_name="__main__", alter_sys=True)
 
 
-def _end_with_parent() -> None:
+def _exit_with_parent() -> None:
     # Read the file descriptor directly. Reading sys.stdin in this daemon thread would
     # hold the stream's lock during interpreter shutdown.
     while os.read(STANDARD_INPUT, 1):

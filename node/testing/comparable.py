@@ -10,8 +10,8 @@ from decimal import Decimal
 from fractions import Fraction
 from typing import Any
 
-UNITS = {"wei": 0, "gwei": 9, "ether": 18}
-AMOUNT = re.compile(
+UNIT_DECIMALS = {"wei": 0, "gwei": 9, "ether": 18}
+AMOUNT_PATTERN = re.compile(
     r"\s*([-+]?(?:\d+\.?\d*|\.\d+)(?:e[-+]?\d{1,3})?)\s*(wei|gwei|ether)\s*", re.I
 )
 HEX_DIGITS = re.compile(r"(?:0[xX])?((?:[0-9a-fA-F]{2})*)")
@@ -19,26 +19,26 @@ HEX_DIGITS = re.compile(r"(?:0[xX])?((?:[0-9a-fA-F]{2})*)")
 
 def parse_amount(text: str) -> Fraction | None:
     """Return the wei in a text such as "1.5 ether", or None if it is not an amount."""
-    found = AMOUNT.fullmatch(text.replace("_", ""))
-    if found is None:
+    match = AMOUNT_PATTERN.fullmatch(text.replace("_", ""))
+    if match is None:
         return None
-    return Fraction(Decimal(found[1])) * Fraction(10) ** UNITS[found[2].lower()]
+    return Fraction(Decimal(match[1])) * Fraction(10) ** UNIT_DECIMALS[match[2].lower()]
 
 
 def parse_hex(text: str) -> bytes | None:
     """Return the bytes of a hex string with or without 0x, or None for other text."""
-    found = HEX_DIGITS.fullmatch(text)
-    return bytes.fromhex(found[1]) if found else None
+    match = HEX_DIGITS.fullmatch(text)
+    return bytes.fromhex(match[1]) if match else None
 
 
-def _compared(method: Callable[[int, Any], Any]) -> Callable[[int, Any], Any]:
+def _wrap_comparison(method: Callable[[int, Any], Any]) -> Callable[[int, Any], Any]:
     def compare(self: int, other: Any) -> Any:
-        return method(self, _number(other) if isinstance(other, str) else other)
+        return method(self, _parse_number(other) if isinstance(other, str) else other)
 
     return compare
 
 
-def _number(text: str) -> int | str:
+def _parse_number(text: str) -> int | str:
     """Parse a number or an amount. Other text, such as "latest", is unchanged."""
     if not text.strip().lstrip("+-.")[:1].isdigit():
         return text
@@ -54,7 +54,7 @@ def _number(text: str) -> int | str:
         ) from None
 
 
-def _computed(method: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_arithmetic(method: Callable[..., Any]) -> Callable[..., Any]:
     def compute(*operands: Any) -> Any:
         result = method(*operands)
         return result if result is NotImplemented else Integer(result)
@@ -71,17 +71,17 @@ class Integer(int):
 
     __slots__ = ()
 
-    __eq__, __ne__ = _compared(int.__eq__), _compared(int.__ne__)
-    __lt__, __le__ = _compared(int.__lt__), _compared(int.__le__)
-    __gt__, __ge__ = _compared(int.__gt__), _compared(int.__ge__)
+    __eq__, __ne__ = _wrap_comparison(int.__eq__), _wrap_comparison(int.__ne__)
+    __lt__, __le__ = _wrap_comparison(int.__lt__), _wrap_comparison(int.__le__)
+    __gt__, __ge__ = _wrap_comparison(int.__gt__), _wrap_comparison(int.__ge__)
     __hash__ = int.__hash__
-    __add__, __radd__ = _computed(int.__add__), _computed(int.__radd__)
-    __sub__, __rsub__ = _computed(int.__sub__), _computed(int.__rsub__)
-    __mul__, __rmul__ = _computed(int.__mul__), _computed(int.__rmul__)
-    __floordiv__ = _computed(int.__floordiv__)
-    __rfloordiv__ = _computed(int.__rfloordiv__)
-    __mod__, __rmod__ = _computed(int.__mod__), _computed(int.__rmod__)
-    __neg__, __abs__ = _computed(int.__neg__), _computed(int.__abs__)
+    __add__, __radd__ = _wrap_arithmetic(int.__add__), _wrap_arithmetic(int.__radd__)
+    __sub__, __rsub__ = _wrap_arithmetic(int.__sub__), _wrap_arithmetic(int.__rsub__)
+    __mul__, __rmul__ = _wrap_arithmetic(int.__mul__), _wrap_arithmetic(int.__rmul__)
+    __floordiv__ = _wrap_arithmetic(int.__floordiv__)
+    __rfloordiv__ = _wrap_arithmetic(int.__rfloordiv__)
+    __mod__, __rmod__ = _wrap_arithmetic(int.__mod__), _wrap_arithmetic(int.__rmod__)
+    __neg__, __abs__ = _wrap_arithmetic(int.__neg__), _wrap_arithmetic(int.__abs__)
 
 
 class Bytes(bytes):

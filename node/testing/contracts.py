@@ -21,61 +21,61 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from chandlery.common.documents import did_you_mean
-from chandlery.node.devchain.output import Explained
+from chandlery.node.devchain.output import Explanation
 from chandlery.node.devchain.sources.interfaces import (
     SELECTOR_BYTES,
+    AbiDecoder,
     AbiEntry,
-    Interface,
 )
 from chandlery.node.devchain.sources.interfaces import Abi as Entries
 from chandlery.node.devchain.sources.project import Project, Sources, project_root
-from chandlery.node.devchain.sources.source_map import Compiled, SourcesError
+from chandlery.node.devchain.sources.source_map import CompiledContract, SourcesError
 from chandlery.node.devchain.sources.vyper import interface_only
-from chandlery.node.devchain.transact import TRANSACT
-from chandlery.node.execution.calls import ERROR, PANIC
+from chandlery.node.devchain.transact import TRANSACT_METHOD
+from chandlery.node.execution.calls import ERROR_SELECTOR, PANIC_SELECTOR
 from chandlery.node.primitives import types
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.testing.abi import (
-    ADDRESS,
+    ADDRESS_PATTERN,
     Account,
     Address,
     Amount,
     ArgumentError,
     HasAddress,
-    address_of,
-    argument,
-    wei_of,
+    to_address,
+    to_web3_argument,
+    to_wei,
 )
 from chandlery.node.testing.calls import (
-    READS,
-    Bound,
-    bind,
+    READ_ONLY_MUTABILITIES,
+    BoundCall,
+    bind_arguments,
+    decode_return_data,
     is_view,
-    request_of,
-    returned,
-    transaction_of,
+    options_to_request,
+    to_transaction_object,
 )
-from chandlery.node.testing.comparable import UNITS, Bytes, HexString, Integer
+from chandlery.node.testing.comparable import UNIT_DECIMALS, Bytes, HexString, Integer
 from chandlery.node.testing.emitters import (
     KnownContracts,
     LogEmitters,
     error_decoder,
-    failing_line_of,
+    failing_source_line,
     is_custom_error,
     is_interface,
-    raising_address,
+    reverting_address,
 )
 from chandlery.node.testing.events import Events, Log
 from chandlery.node.testing.reverts import (
-    KIND,
-    REMARK,
-    REVERTED,
+    DEV_COMMENT_PATTERN,
+    FAILURE_KIND_PATTERN,
+    REVERT_ERROR_CODE,
     CaughtRevert,
     DevChainError,
     Reason,
     Reverted,
     chain_error,
-    is_failure,
+    is_execution_failure,
 )
 
 if TYPE_CHECKING:
@@ -85,33 +85,35 @@ if TYPE_CHECKING:
 # Some of these names are re-exported so that imports written for earlier releases keep
 # working.
 __all__ = [
-    "ADDRESS",
-    "KIND",
-    "NOT_MINED",
-    "READS",
-    "REMARK",
-    "REVERTED",
-    "TOP_CALL",
-    "UNITS",
+    "ADDRESS_PATTERN",
+    "DEV_COMMENT_PATTERN",
+    "FAILURE_KIND_PATTERN",
+    "NOT_MINED_MESSAGE",
+    "READ_ONLY_MUTABILITIES",
+    "REVERT_ERROR_CODE",
+    "TOP_CALL_TRACER",
+    "UNIT_DECIMALS",
     "Account",
     "Amount",
     "CaughtRevert",
     "Contract",
-    "Deploying",
+    "ContractMethods",
     "DevChainError",
     "Entries",
     "Events",
     "Function",
     "Receipt",
     "Reverted",
-    "address_of",
-    "argument",
-    "returned",
-    "wei_of",
+    "decode_return_data",
+    "to_address",
+    "to_web3_argument",
+    "to_wei",
 ]
 
-TOP_CALL = {"tracer": "callTracer", "tracerConfig": {"onlyTopCall": True}}
-NOT_MINED = "the transaction is not in a block yet: call mine() first, or use automine"
+TOP_CALL_TRACER = {"tracer": "callTracer", "tracerConfig": {"onlyTopCall": True}}
+NOT_MINED_MESSAGE = (
+    "the transaction is not in a block yet: call mine() first, or use automine"
+)
 NO_CONSTRUCTOR: Mapping[str, Any] = {"type": "constructor", "inputs": []}
 BLUEPRINT_PREAMBLE = "fe7100"
 """The prefix of an ERC-5202 blueprint contract, in hex: an invalid opcode that prevents
@@ -133,18 +135,22 @@ class Contract(HasAddress):
     """
 
     def __init__(
-        self, chain: "Deploying", address: str, made: Compiled, first: int = 0
+        self,
+        chain: "ContractMethods",
+        address: str,
+        made: CompiledContract,
+        first: int = 0,
     ) -> None:
         """Wrap the contract at `address`.
 
         `first` is the number of the first block that is searched for its events.
         """
         # Use double underscores, so that these attributes cannot hide a contract
-        # function such as `_name`.
+        # function such as `_user_name`.
         self.__chain, self.__name, self.__first = chain, made.name, first
         self.__made = made
         self.__found: dict[str, Function] = {}
-        self.address = address_of(address)
+        self.address = to_address(address)
         self.abi = made.abi
 
     @cached_property
@@ -158,14 +164,16 @@ class Contract(HasAddress):
 
         Each lookup queries the chain and returns a list of Event, oldest first.
         """
-        emitters = partial(self.__chain.emitters, self.address, self.__made, "latest")
+        emitters = partial(
+            self.__chain.log_emitters, self.address, self.__made, "latest"
+        )
         return Events(self.abi, self.__logs, emitters)
 
     def __logs(self, topics: Sequence[str] | None) -> Sequence[Log]:
         self.__chain.require_code(self, "latest")
         request = {"address": self.address, "fromBlock": hex(self.__first)}
-        only = {"topics": [topics]} if topics else {}
-        logs: list[Log] = self.__chain.request("eth_getLogs", request | only)
+        topic_filter = {"topics": [topics]} if topics else {}
+        logs: list[Log] = self.__chain.request("eth_getLogs", request | topic_filter)
         return logs
 
     def __repr__(self) -> str:
@@ -180,17 +188,19 @@ class Contract(HasAddress):
 
     def __function(self, name: str) -> "Function":
         functions = self.__functions()
-        named = [item for item in functions if item["name"] == name.partition("(")[0]]
+        same_name = [
+            item for item in functions if item["name"] == name.partition("(")[0]
+        ]
         overloads = [
             item
-            for item in named
-            if name in (item["name"], AbiEntry.of(item).signature)
+            for item in same_name
+            if name in (item["name"], AbiEntry.from_json(item).signature)
         ]
         if overloads:
             title = f"{self.__name}.{name}"
             return Function(self.__chain, self, title, overloads, self.__made)
-        known = {AbiEntry.of(item).signature for item in named}
-        hint = did_you_mean(name, known or {item["name"] for item in functions})
+        signatures = {AbiEntry.from_json(item).signature for item in same_name}
+        hint = did_you_mean(name, signatures or {item["name"] for item in functions})
         raise AttributeError(f"{self.__name} has no function {name}; {hint}")
 
     def __getattr__(self, name: str) -> "Function":
@@ -229,13 +239,13 @@ class Function:
 
     def __init__(
         self,
-        chain: "Deploying",
+        chain: "ContractMethods",
         contract: Contract,
         title: str,
         overloads: Entries,
-        made: Compiled | None = None,
+        made: CompiledContract | None = None,
     ) -> None:
-        self._made = made or _interface(contract.abi)
+        self._compiled = made or _interface(contract.abi)
         self._chain, self._contract = chain, contract
         self._title, self._overloads = title.partition("(")[0], overloads
 
@@ -245,7 +255,7 @@ class Function:
         A view or pure function is called; any other is sent as a transaction. The
         result is None if that transaction is not mined yet.
         """
-        bound = bind(self._title, self._overloads, arguments, named)
+        bound = bind_arguments(self._title, self._overloads, arguments, named)
         if is_view(bound.item):
             return self._call(bound)
         receipt = self._transact(bound)
@@ -254,15 +264,19 @@ class Function:
 
     def call(self, /, *arguments: Any, **named: Any) -> Any:
         """Simulate the function without a transaction, and return its result."""
-        return self._call(bind(self._title, self._overloads, arguments, named))
+        return self._call(
+            bind_arguments(self._title, self._overloads, arguments, named)
+        )
 
     def transact(self, /, *arguments: Any, **named: Any) -> "Receipt":
         """Send a transaction, even for a view function, and return its Receipt."""
-        return self._transact(bind(self._title, self._overloads, arguments, named))
+        return self._transact(
+            bind_arguments(self._title, self._overloads, arguments, named)
+        )
 
     def calldata(self, /, *arguments: Any, **named: Any) -> bytes:
         """Return the encoded call, such as the initializer's data for a proxy."""
-        bound = bind(self._title, self._overloads, arguments, named)
+        bound = bind_arguments(self._title, self._overloads, arguments, named)
         if bound.options:
             options = ", ".join(bound.options)
             raise ArgumentError(f"{self._title}: calldata does not include {options}")
@@ -272,17 +286,17 @@ class Function:
         return f"<function {self._title}>"
 
     def __bool__(self) -> bool:
-        self._refuse_as_value()
+        self._reject_use_as_value()
         return True
 
     def __eq__(self, other: object) -> bool:
         if other is not None and not isinstance(other, Function):
-            self._refuse_as_value()
+            self._reject_use_as_value()
         return self is other
 
     __hash__ = object.__hash__
 
-    def _refuse_as_value(self) -> None:
+    def _reject_use_as_value(self) -> None:
         """Raise TypeError if a getter is used as a value without being called.
 
         Otherwise `assert vault.paused`, without parentheses, would always pass.
@@ -290,12 +304,12 @@ class Function:
         if any(is_view(item) and not item.get("inputs") for item in self._overloads):
             raise TypeError(f"{self._title} is a function: call it, as {self._title}()")
 
-    def _request(self, bound: Bound) -> dict[str, str]:
+    def _request(self, bound: BoundCall) -> dict[str, str]:
         data = _calldata(bound)
-        request = request_of(bound.options, self._chain.default_sender)
+        request = options_to_request(bound.options, self._chain.default_sender)
         return request | {"to": self._contract.address, "data": f"0x{data.hex()}"}
 
-    def _call(self, bound: Bound) -> Any:
+    def _call(self, bound: BoundCall) -> Any:
         """Run the function with eth_call and decode its result.
 
         A view or pure function runs on the latest block. If the test has moved the
@@ -304,21 +318,21 @@ class Function:
         """
         chain, request = self._chain, self._request(bound)
         block = "latest" if is_view(bound.item) else "pending"
-        with self._own_errors():
+        with self._decode_own_errors():
             output = chain.run_call(request, is_view(bound.item))
         if output == "0x":
             chain.require_code(self._contract, block)
-        return returned(bound.item.get("outputs") or (), output)
+        return decode_return_data(bound.item.get("outputs") or (), output)
 
-    def _transact(self, bound: Bound) -> "Receipt":
+    def _transact(self, bound: BoundCall) -> "Receipt":
         request = self._request(bound)
         self._chain.require_code(self._contract, "pending")
-        with self._own_errors():
+        with self._decode_own_errors():
             outputs = bound.item.get("outputs") or ()
-            return self._chain.transact_with(request, self._made, outputs)
+            return self._chain.transact_with(request, self._compiled, outputs)
 
     @contextmanager
-    def _own_errors(self) -> Iterator[None]:
+    def _decode_own_errors(self) -> Iterator[None]:
         """Catch Reverted, and decode an error of this contract with its own ABI.
 
         The ABI of the code that raised the error takes precedence, unless the user has
@@ -328,21 +342,21 @@ class Function:
             yield
         except Reverted as error:
             is_own = error.emitter is None or error.emitter == self._contract
-            is_better = is_interface(self._made) or not error.is_decoded_by_emitter
-            if is_own and is_better and not error.output.startswith(ERROR):
-                error.decode_with(Interface(self._contract.abi))
+            is_better = is_interface(self._compiled) or not error.is_decoded_by_emitter
+            if is_own and is_better and not error.output.startswith(ERROR_SELECTOR):
+                error.decode_with(AbiDecoder(self._contract.abi))
             raise
 
 
-def _calldata(bound: Bound) -> bytes:
+def _calldata(bound: BoundCall) -> bytes:
     return keccak256(bound.signature.encode())[:SELECTOR_BYTES] + bound.arguments
 
 
-def _interface(abi: Entries) -> Compiled:
+def _interface(abi: Entries) -> CompiledContract:
     return interface_only("contract", tuple(abi))
 
 
-def _raw(address: str) -> types.Address:
+def _address_bytes(address: str) -> types.Address:
     return types.Address(bytes.fromhex(address[2:]))
 
 
@@ -355,15 +369,15 @@ class Receipt:
 
     def __init__(
         self,
-        chain: "Deploying",
+        chain: "ContractMethods",
         digest: str,
         entries: Entries,
         outputs: Entries,
-        made: Compiled | None = None,
+        made: CompiledContract | None = None,
     ) -> None:
         self._chain, self._outputs = chain, outputs
-        self._made = made or _interface(entries)
-        self._found: Mapping[str, Any] | None = None
+        self._compiled = made or _interface(entries)
+        self._receipt_json: Mapping[str, Any] | None = None
         self._is_sponsored = chain.is_sponsored(digest)
         self.hash = HexString(digest)
 
@@ -373,16 +387,18 @@ class Receipt:
     @property
     def is_mined(self) -> bool:
         """Whether the transaction is in a block."""
-        if self._found is None:
-            self._found = self._chain.request("eth_getTransactionReceipt", self.hash)
-        return self._found is not None
+        if self._receipt_json is None:
+            self._receipt_json = self._chain.request(
+                "eth_getTransactionReceipt", self.hash
+            )
+        return self._receipt_json is not None
 
     @property
     def raw(self) -> Mapping[str, Any]:
         """The result of eth_getTransactionReceipt, with hex strings for numbers."""
-        if not self.is_mined or self._found is None:
-            raise chain_error(NOT_MINED)
-        return self._found
+        if not self.is_mined or self._receipt_json is None:
+            raise chain_error(NOT_MINED_MESSAGE)
+        return self._receipt_json
 
     @property
     def status(self) -> int:
@@ -415,21 +431,23 @@ class Receipt:
         def emitters() -> LogEmitters:
             address = self.raw["to"] or self.raw["contractAddress"] or "0x"
             block = {"blockHash": self.raw["blockHash"]}
-            return self._chain.emitters(address, self._made, block)
+            return self._chain.log_emitters(address, self._compiled, block)
 
         logs = lambda _: self.raw["logs"]  # noqa: E731
-        return Events(self._made.abi, logs, emitters, is_receipt=True)
+        return Events(self._compiled.abi, logs, emitters, is_receipt=True)
 
     @cached_property
     def return_value(self) -> Any:
         """The function's decoded result. Raises Reverted if the transaction failed."""
         if not self.status:
-            raise self._chain.failure_of(self.hash)
-        trace = self._chain.request("debug_traceTransaction", self.hash, TOP_CALL)
-        return returned(self._outputs, trace.get("output", "0x"))
+            raise self._chain.transaction_failure(self.hash)
+        trace = self._chain.request(
+            "debug_traceTransaction", self.hash, TOP_CALL_TRACER
+        )
+        return decode_return_data(self._outputs, trace.get("output", "0x"))
 
 
-class Deploying(ABC):
+class ContractMethods(ABC):
     """The contract methods that a dev chain and a network of validators share."""
 
     def __init__(self, sources: Sources) -> None:
@@ -438,7 +456,7 @@ class Deploying(ABC):
         sources.more_errors = lambda: self.project.errors()
         self.last_receipt: Receipt | None = None
         """The Receipt of the latest deployment or contract transaction, if any."""
-        self.last_failure: Explained | None = None
+        self.last_failure: Explanation | None = None
         """The failure reason and source line of the latest failed call, if it was
         traced.
         """
@@ -446,7 +464,7 @@ class Deploying(ABC):
         """Maps a library's creation code to a list of its deployments. Each deployment
         is a pair (address, runtime code).
         """
-        self._known = KnownContracts(sources, lambda: self.project)
+        self._known_contracts = KnownContracts(sources, lambda: self.project)
 
     @abstractmethod
     def request(self, method: str, *params: Any) -> Any:
@@ -470,13 +488,13 @@ class Deploying(ABC):
         """
 
     @abstractmethod
-    def explanation_of(self, transaction: str) -> Explained | None:
+    def explain_transaction(self, transaction: str) -> Explanation | None:
         """Return a mined transaction's console output and failure reason, or None if it
         cannot be traced.
         """
 
     @abstractmethod
-    def failed_since(self, height: int) -> str | None:
+    def first_failure_since(self, height: int) -> str | None:
         """Return the hash of the first failed transaction above `height`, or None."""
 
     @cached_property
@@ -488,25 +506,29 @@ class Deploying(ABC):
 
     def balance(self, account: Account) -> int:
         """Return the balance of an address, account or contract, in wei."""
-        wei = self.request("eth_getBalance", address_of(account), "latest")
+        wei = self.request("eth_getBalance", to_address(account), "latest")
         return Integer(wei, 16)
 
     def code_at(self, account: Account) -> bytes:
         """Return the code at an address, which is empty for an ordinary account."""
-        code = self.request("eth_getCode", address_of(account), "latest")
+        code = self.request("eth_getCode", to_address(account), "latest")
         return Bytes.fromhex(code[2:])
 
-    def first_own_block(self) -> int:
+    def first_local_block(self) -> int:
         """Return the number of the first block that is not on an upstream chain."""
         return 0
 
-    def emitters(
-        self, address: str, made: Compiled, block: str | Mapping[str, str]
+    def log_emitters(
+        self, address: str, made: CompiledContract, block: str | Mapping[str, str]
     ) -> LogEmitters:
         """Return the ABI lookup for the logs that involve the contract `made`."""
-        own = _raw(address), made
+        own_emitter = _address_bytes(address), made
         return LogEmitters(
-            self._known, self.request, own, block, self.first_own_block()
+            self._known_contracts,
+            self.request,
+            own_emitter,
+            block,
+            self.first_local_block(),
         )
 
     # -- deployment
@@ -528,16 +550,20 @@ class Deploying(ABC):
         """
         if name is None and (name := named.pop("name", None)) is None:
             raise ArgumentError("deploy needs the name of a contract")
-        made = self.project.find(str(name))
-        constructors = [item for item in made.abi if item.get("type") == "constructor"]
-        bound = bind(made.name, constructors[:1] or [NO_CONSTRUCTOR], arguments, named)
-        request = request_of(bound.options, self.default_sender)
-        code = self._linked(made)
-        receipt = self._create(request, code + bound.arguments.hex(), made)
-        address = address_of(receipt.raw["contractAddress"])
-        if made.runtime.startswith(LIBRARY_PREFIX):
+        compiled = self.project.find(str(name))
+        constructors = [
+            item for item in compiled.abi if item.get("type") == "constructor"
+        ]
+        bound = bind_arguments(
+            compiled.name, constructors[:1] or [NO_CONSTRUCTOR], arguments, named
+        )
+        request = options_to_request(bound.options, self.default_sender)
+        code = self._linked_creation_code(compiled)
+        receipt = self._create(request, code + bound.arguments.hex(), compiled)
+        address = to_address(receipt.raw["contractAddress"])
+        if compiled.runtime.startswith(LIBRARY_PREFIX):
             self._remember_library(code, address)
-        return Contract(self, address, made, receipt.block_number)
+        return Contract(self, address, compiled, receipt.block_number)
 
     def deploy_blueprint(
         self, name: str | Path, /, *, sender: Account = None
@@ -547,13 +573,15 @@ class Deploying(ABC):
         Vyper's `create_from_blueprint` takes such an address. `name`, `sender` and the
         errors are as in `deploy`.
         """
-        code = BLUEPRINT_PREAMBLE + self._linked(self.project.find(str(name)))
+        code = BLUEPRINT_PREAMBLE + self._linked_creation_code(
+            self.project.find(str(name))
+        )
         # EVM creation code that deploys the bytes that follow it: PUSH3 size, DUP1,
         # PUSH1 11, RETURNDATASIZE, CODECOPY, RETURNDATASIZE, RETURN.
         loader = f"62{len(code) // 2:06x}80600b3d393df3"
-        request = request_of({"sender": sender}, self.default_sender)
+        request = options_to_request({"sender": sender}, self.default_sender)
         receipt = self._create(request, loader + code, _interface(()))
-        return address_of(receipt.raw["contractAddress"])
+        return to_address(receipt.raw["contractAddress"])
 
     def contract(self, name: str | Path, address: Account) -> Contract:
         """Return a Contract for an existing `address`, such as one on a fork.
@@ -562,42 +590,53 @@ class Deploying(ABC):
         Raises SourcesError if it is not found, and ArgumentError for an invalid
         address.
         """
-        made = self.project.find(str(name))
-        contract = Contract(self, address, made)
+        compiled = self.project.find(str(name))
+        contract = Contract(self, address, compiled)
         # An unreachable upstream node is reported when the contract is used.
         with suppress(DevChainError):
             code = bytes(self.code_at(contract))
-            self._known.add_wrapped(_raw(contract.address), code, made)
+            self._known_contracts.add_wrapped(
+                _address_bytes(contract.address), code, compiled
+            )
         return contract
 
-    def _create(self, request: Mapping[str, str], code: str, made: Compiled) -> Receipt:
-        receipt = self.transact_with({**request, "data": f"0x{code}"}, made, ())
+    def _create(
+        self, request: Mapping[str, str], code: str, compiled: CompiledContract
+    ) -> Receipt:
+        receipt = self.transact_with({**request, "data": f"0x{code}"}, compiled, ())
         address = receipt.raw["contractAddress"]
-        self._known.add_deployed(_raw(address), bytes(self.code_at(address)), made)
+        self._known_contracts.add_deployed(
+            _address_bytes(address), bytes(self.code_at(address)), compiled
+        )
         return receipt
 
-    def _linked(self, made: Compiled) -> str:
+    def _linked_creation_code(self, compiled: CompiledContract) -> str:
         """Return the creation code in hex, linked with its libraries' addresses."""
-        code = made.creation
+        code = compiled.creation
         if not code:
             raise SourcesError(
-                f"{made.name} is an interface or abstract, so it has no code to deploy"
+                f"{compiled.name} is an interface or abstract, so it has no code to "
+                "deploy"
             )
-        for placeholder, library in sorted(self.project.libraries_of(made).items()):
-            code = code.replace(placeholder, self._library(library)[2:].lower())
+        for placeholder, library in sorted(
+            self.project.linked_libraries(compiled).items()
+        ):
+            code = code.replace(placeholder, self._library_address(library)[2:].lower())
         return code
 
-    def _library(self, made: Compiled) -> Address:
+    def _library_address(self, compiled: CompiledContract) -> Address:
         """Return a Solidity library's address, deploying the library if necessary.
 
         An earlier deployment is reused unless a revert to a snapshot has removed it.
         """
-        code = self._linked(made)
+        code = self._linked_creation_code(compiled)
         for address, runtime in self._libraries.get(code, ()):
             if self.request("eth_getCode", address, "latest") == runtime:
                 return address
-        receipt = self._create(request_of({}, self.default_sender), code, made)
-        address = address_of(receipt.raw["contractAddress"])
+        receipt = self._create(
+            options_to_request({}, self.default_sender), code, compiled
+        )
+        address = to_address(receipt.raw["contractAddress"])
         self._remember_library(code, address)
         return address
 
@@ -618,23 +657,23 @@ class Deploying(ABC):
         value. Raises Reverted if the contract fails, and DevChainError if the chain
         rejects the transaction.
         """
-        fields = transaction_of(request, self.default_sender)
+        fields = to_transaction_object(request, self.default_sender)
         return self.transact_with(fields, _interface(abi), outputs)
 
     def transact_with(
-        self, request: Mapping[str, Any], made: Compiled, outputs: Entries
+        self, request: Mapping[str, Any], made: CompiledContract, outputs: Entries
     ) -> Receipt:
         """Send a JSON-RPC transaction object to the contract `made`, as `transact`."""
         self.last_receipt = None
         sent = self.send(request)
         receipt = self.last_receipt = Receipt(self, sent, made.abi, outputs, made)
         if receipt.is_mined and not receipt.status:
-            raise self.failure_of(sent)
+            raise self.transaction_failure(sent)
         return receipt
 
     def send(self, request: Mapping[str, Any]) -> str:
         """Send a JSON-RPC transaction object, and return the transaction's hash."""
-        return str(self.request(TRANSACT, request))
+        return str(self.request(TRANSACT_METHOD, request))
 
     def is_sponsored(self, transaction: str) -> bool:
         """Return whether the chain paid the fee of the latest transaction."""
@@ -654,8 +693,8 @@ class Deploying(ABC):
         an address without code always succeeds.
         """
         # Check the latest block first, because the pending block is slower to read.
-        for at in dict.fromkeys(("latest", block)):
-            if self.request("eth_getCode", contract.address, at) != "0x":
+        for block_tag in dict.fromkeys(("latest", block)):
+            if self.request("eth_getCode", contract.address, block_tag) != "0x":
                 return
         raise chain_error(
             f"{contract!r} has no code: the address is wrong, or its deployment was "
@@ -664,31 +703,37 @@ class Deploying(ABC):
 
     # -- failures
 
-    def reverted(self, error: Mapping[str, Any], why: Explained | None) -> Reverted:
+    def to_reverted_error(
+        self, error: Mapping[str, Any], why: Explanation | None
+    ) -> Reverted:
         """Build the Reverted exception for a JSON-RPC error from a failed contract."""
         output = bytes.fromhex(str(error.get("data") or "0x")[2:])
         line, hints = (why.line, why.hints) if why else (None, ())
         if why is None or (failed := why.failed) is None:
             return Reverted(error, self.sources.errors_for(output), line, hints)
-        raisers, own, errors = self._known.raisers(failed), None, None
-        if is_custom_error(failed, (ERROR, PANIC)):
-            own = error_decoder(raisers, output)
-            errors = own or error_decoder(self._known.all(), output)
+        raisers, own_contract, errors = (
+            self._known_contracts.possible_error_sources(failed),
+            None,
+            None,
+        )
+        if is_custom_error(failed, (ERROR_SELECTOR, PANIC_SELECTOR)):
+            own_contract = error_decoder(raisers, output)
+            errors = own_contract or error_decoder(self._known_contracts.all(), output)
         if line is None and raisers:
-            line = failing_line_of(failed, raisers[0])
-        tree = self._known.call_tree(failed)
-        reverted = Reverted(error, errors or Interface(()), line, hints, tree)
-        address = raising_address(failed)
-        reverted.emitter = address_of(address) if address else None
-        reverted.is_decoded_by_emitter = own is not None
+            line = failing_source_line(failed, raisers[0])
+        tree = self._known_contracts.call_tree(failed)
+        reverted = Reverted(error, errors or AbiDecoder(()), line, hints, tree)
+        address = reverting_address(failed)
+        reverted.emitter = to_address(address) if address else None
+        reverted.is_decoded_by_emitter = own_contract is not None
         return reverted
 
-    def failure_of(self, transaction: str) -> Reverted:
+    def transaction_failure(self, transaction: str) -> Reverted:
         """Build the Reverted exception for a mined transaction that failed."""
-        trace = self.request("debug_traceTransaction", transaction, TOP_CALL)
+        trace = self.request("debug_traceTransaction", transaction, TOP_CALL_TRACER)
         message, data = trace.get("error", "failed"), trace.get("output", "0x")
-        error = {"code": REVERTED, "message": message, "data": data}
-        return self.reverted(error, self.explanation_of(transaction))
+        error = {"code": REVERT_ERROR_CODE, "message": message, "data": data}
+        return self.to_reverted_error(error, self.explain_transaction(transaction))
 
     @contextmanager
     def reverts(
@@ -710,33 +755,37 @@ class Deploying(ABC):
         __tracebackhide__ = True
         _check_expectation(reason, arguments)
         height, caught = int(self.request("eth_blockNumber"), 16), CaughtRevert()
-        found: Reverted | None = None
+        revert: Reverted | None = None
         self.last_failure = None
         try:
             yield caught
         except Reverted as error:
-            found = error
+            revert = error
         except Exception as error:
             if (failure := _web3_failure(error)) is None:
                 raise
-            found = self.reverted(failure, self.last_failure)
+            revert = self.to_reverted_error(failure, self.last_failure)
         # The `with` body raised no exception, but a transaction may still have failed.
         # A transaction with an explicit gas limit is mined even if it fails. So search
         # the new blocks for a failed transaction.
-        if found is None:
-            if (failed := self.failed_since(height)) is None:
+        if revert is None:
+            if (failed := self.first_failure_since(height)) is None:
                 raise AssertionError("nothing reverted")
-            found = self.failure_of(failed)
-        caught.value = found
-        if reason is None and found.hints:
+            revert = self.transaction_failure(failed)
+        caught.value = revert
+        if reason is None and revert.hints:
             raise AssertionError(
-                f"it failed because of the chain's hard fork: {found}"
-            ) from found
-        if reason is not None and not found.is_for(reason, arguments):
-            wanted = repr(getattr(reason, "pattern", reason))
-            wanted = f"panic {reason:#04x}" if isinstance(reason, int) else wanted
-            named = f" with {tuple(argument(arguments))}" if arguments else ""
-            raise AssertionError(f"expected {wanted}{named}, but: {found}") from found
+                f"it failed because of the chain's hard fork: {revert}"
+            ) from revert
+        if reason is not None and not revert.matches(reason, arguments):
+            expected = repr(getattr(reason, "pattern", reason))
+            expected = f"panic {reason:#04x}" if isinstance(reason, int) else expected
+            arguments_note = (
+                f" with {tuple(to_web3_argument(arguments))}" if arguments else ""
+            )
+            raise AssertionError(
+                f"expected {expected}{arguments_note}, but: {revert}"
+            ) from revert
 
 
 def _check_expectation(reason: object, arguments: Sequence[Any]) -> None:
@@ -753,12 +802,12 @@ def _check_expectation(reason: object, arguments: Sequence[Any]) -> None:
 
 def _web3_failure(error: Exception) -> Mapping[str, Any] | None:
     """Return the JSON-RPC error behind a web3.py exception, if a contract failed."""
-    known = sys.modules.get("web3.exceptions")
-    if known is not None and isinstance(error, known.ContractLogicError):
+    exceptions = sys.modules.get("web3.exceptions")
+    if exceptions is not None and isinstance(error, exceptions.ContractLogicError):
         data = error.data if isinstance(error.data, str) else "0x"
         data = data if data.startswith("0x") else "0x"
-        return {"code": REVERTED, "message": str(error.message), "data": data}
-    if known is not None and isinstance(error, known.Web3RPCError):
-        found: Mapping[str, Any] = (error.rpc_response or {}).get("error") or {}
-        return found if is_failure(found) else None
+        return {"code": REVERT_ERROR_CODE, "message": str(error.message), "data": data}
+    if exceptions is not None and isinstance(error, exceptions.Web3RPCError):
+        rpc_error: Mapping[str, Any] = (error.rpc_response or {}).get("error") or {}
+        return rpc_error if is_execution_failure(rpc_error) else None
     return None

@@ -15,37 +15,37 @@ from chandlery.node.devchain.frames import (
     FailedCall,
     Frame,
     called_address,
-    frames,
+    frame_output,
     is_creation,
-    origin,
-    output_of,
+    revert_origin,
     running_code,
     source_lines,
+    walk_frames,
 )
-from chandlery.node.devchain.sources.interfaces import Abi, Interface, address_of
+from chandlery.node.devchain.sources.interfaces import Abi, AbiDecoder, parse_address
 from chandlery.node.devchain.sources.project import Project, Sources
 from chandlery.node.devchain.sources.source_map import (
     MIN_CODE_BYTES,
-    Compiled,
+    CompiledContract,
     SourceMap,
 )
-from chandlery.node.devchain.traces import Contracts, tree_lines
+from chandlery.node.devchain.traces import TraceContracts, tree_lines
 from chandlery.node.primitives.types import Address
 from chandlery.node.testing.events import Log
 from chandlery.node.testing.reverts import DevChainError
 
-TRACE = "debug_traceTransaction"
-WITH_LOGS = {"tracer": "callTracer", "tracerConfig": {"withLog": True}}
+TRACE_METHOD = "debug_traceTransaction"
+CALL_TRACER_WITH_LOGS = {"tracer": "callTracer", "tracerConfig": {"withLog": True}}
 MAX_TREE_LINES = 200
 """A longer call tree is shown without its middle."""
-PUSHES = re.compile(
+PUSH_PATTERN = re.compile(
     b"|".join(re.escape(bytes([0x5F + n])) + b".{%d}" % n for n in range(1, 33)), re.S
 )
 """Matches the instructions PUSH1 to PUSH32 with their data."""
 DELEGATECALL = 0xF4
 
 
-def is_interface(made: Compiled) -> bool:
+def is_interface(made: CompiledContract) -> bool:
     """Return whether a contract has only an ABI, and no code."""
     return not (made.runtime or made.creation)
 
@@ -53,7 +53,7 @@ def is_interface(made: Compiled) -> bool:
 @lru_cache(1_000)
 def may_delegate(code: bytes) -> bool:
     """Return whether code can run another contract's code, as a proxy does."""
-    return DELEGATECALL in PUSHES.sub(b"", code)
+    return DELEGATECALL in PUSH_PATTERN.sub(b"", code)
 
 
 class KnownContracts:
@@ -65,62 +65,64 @@ class KnownContracts:
 
     def __init__(self, sources: Sources, project: Callable[[], Project]) -> None:
         self._sources, self._project = sources, project
-        self._deployed: dict[Address, tuple[bytes, Compiled]] = {}
-        self._wrapped: dict[Address, list[tuple[bytes, Compiled]]] = {}
-        self._by_code: dict[bytes, list[Compiled]] = {}
-        self._searched = 0
+        self._deployed: dict[Address, tuple[bytes, CompiledContract]] = {}
+        self._wrapped: dict[Address, list[tuple[bytes, CompiledContract]]] = {}
+        self._by_code: dict[bytes, list[CompiledContract]] = {}
+        self._indexed_contract_count = 0
         """The number of loaded contracts with which `_by_code` was filled."""
 
-    def add_deployed(self, at: Address, code: bytes, made: Compiled) -> None:
+    def add_deployed(self, at: Address, code: bytes, made: CompiledContract) -> None:
         """Record that the test has deployed `made` at an address."""
         self._deployed[at] = code, made
         self._wrapped.pop(at, None)
 
-    def add_wrapped(self, at: Address, code: bytes, made: Compiled) -> None:
+    def add_wrapped(self, at: Address, code: bytes, made: CompiledContract) -> None:
         """Record that the test uses an address through the ABI of `made`."""
         others = (each for each in self._wrapped.get(at, ()) if each[1] is not made)
         self._wrapped[at] = [(code, made), *others]
 
-    def identify(self, at: Address, code: bytes | None) -> list[Compiled]:
+    def identify(self, at: Address, code: bytes | None) -> list[CompiledContract]:
         """Return the contracts that the code at an address may have been compiled from.
 
         `code` is None if it can no longer be read.
         """
-        if (known := self._deployed.get(at)) and code in (None, known[0]):
-            return [known[1]]
+        if (deployed := self._deployed.get(at)) and code in (None, deployed[0]):
+            return [deployed[1]]
         if not code:
             return []
         loaded = self._sources.contracts
-        if self._searched != len(loaded):
-            self._by_code, self._searched = {}, len(loaded)
+        if self._indexed_contract_count != len(loaded):
+            self._by_code, self._indexed_contract_count = {}, len(loaded)
         if code not in self._by_code:
-            found = _running(code, loaded) or _running(code, self.all())
-            self._by_code[code] = found
+            identified = _matching_contracts(code, loaded) or _matching_contracts(
+                code, self.all()
+            )
+            self._by_code[code] = identified
         return self._by_code[code]
 
-    def wrappers(self, at: Address, code: bytes | None) -> list[Compiled]:
+    def wrappers(self, at: Address, code: bytes | None) -> list[CompiledContract]:
         """Return the ABIs through which the test uses an address, newest first."""
         wrapped = self._wrapped.get(at, ())
         return [made for then, made in wrapped if code in (None, then)]
 
-    def all(self) -> Iterator[Compiled]:
+    def all(self) -> Iterator[CompiledContract]:
         """Yield the loaded contracts, and then all others of the project."""
         yield from self._sources.contracts
         yield from self._project().contracts()
 
-    def interfaces(self) -> list[Compiled]:
+    def interfaces(self) -> list[CompiledContract]:
         """Return the loaded contracts that have no code."""
         return list(filter(is_interface, self._sources.contracts))
 
-    def raisers(self, failed: FailedCall) -> list[Compiled]:
+    def possible_error_sources(self, failed: FailedCall) -> list[CompiledContract]:
         """Return the contracts that may have produced a failure's revert data."""
-        frame = origin(failed.calls)
+        frame = revert_origin(failed.calls)
         if is_creation(frame):
             code = bytes.fromhex(frame["input"][2:])
-            return [made for made in self.all() if _creates(made, code)]
-        at = called_address(frame)
-        code = failed.codes.get(at, b"")
-        return self.identify(at, code) or self.wrappers(at, code)[:1]
+            return [made for made in self.all() if _matches_creation_code(made, code)]
+        address = called_address(frame)
+        code = failed.codes.get(address, b"")
+        return self.identify(address, code) or self.wrappers(address, code)[:1]
 
     def call_tree(self, failed: FailedCall) -> Callable[[], str]:
         """Return a function that formats the call tree of a failure.
@@ -128,87 +130,103 @@ class KnownContracts:
         The contracts are identified now, because the chain may be reverted before a
         report needs the tree.
         """
-        found = {
+        by_address = {
             at: self.identify(at, code) or self.wrappers(at, code)
             for at, code in failed.codes.items()
         }
 
         def format_tree() -> str:
-            maps = {at: made[0].map for at, made in found.items() if made}
+            maps = {at: made[0].map for at, made in by_address.items() if made}
 
             def map_of(frame: Frame) -> SourceMap | None:
                 if is_creation(frame):
-                    return self._sources.creating(bytes.fromhex(frame["input"][2:]))
-                known = maps.get(at := called_address(frame))
-                return known if known and known.is_of(failed.codes[at]) else None
+                    return self._sources.creation_source_map(
+                        bytes.fromhex(frame["input"][2:])
+                    )
+                source_map = maps.get(address := called_address(frame))
+                return (
+                    source_map
+                    if source_map and source_map.matches_code(failed.codes[address])
+                    else None
+                )
 
-            contracts = Contracts(self._sources, failed.codes, {}, maps)
+            contracts = TraceContracts(self._sources, failed.codes, {}, maps)
             lines = source_lines(failed, map_of)
             tree = tree_lines(failed.calls, contracts, lambda _, text: text, lines)
-            return "\n".join(_shortened(list(tree)))
+            return "\n".join(_elide_middle(list(tree)))
 
         return format_tree
 
 
-def _running(code: bytes, contracts: Iterable[Compiled]) -> list[Compiled]:
+def _matching_contracts(
+    code: bytes, contracts: Iterable[CompiledContract]
+) -> list[CompiledContract]:
     """Return the contracts whose deployed code is `code`."""
     candidates, digits = list(contracts), code.hex()
-    found = [made for made in candidates if made.runs(code)]
-    longest = max((len(made.runtime) for made in found), default=0)
+    matching = [made for made in candidates if made.matches_runtime_code(code)]
+    longest = max((len(made.runtime) for made in matching), default=0)
     # An artifact without runtime code still contains it within its creation code.
-    return [made for made in found if len(made.runtime) == longest] or [
+    return [made for made in matching if len(made.runtime) == longest] or [
         made
         for made in candidates
         if not made.runtime and len(code) >= MIN_CODE_BYTES and digits in made.creation
     ]
 
 
-def _creates(made: Compiled, code: bytes) -> bool:
-    return bool(made.creation) and (
-        code.hex().startswith(made.creation) or made.is_made_by(code)
+def _matches_creation_code(compiled: CompiledContract, code: bytes) -> bool:
+    return bool(compiled.creation) and (
+        code.hex().startswith(compiled.creation) or compiled.matches_creation_code(code)
     )
 
 
-def _shortened(lines: Sequence[str]) -> Sequence[str]:
+def _elide_middle(lines: Sequence[str]) -> Sequence[str]:
     if len(lines) <= MAX_TREE_LINES:
         return lines
     half, hidden = MAX_TREE_LINES // 2, len(lines) - MAX_TREE_LINES
     return [*lines[:half], f"... {hidden:,} more lines ...", *lines[-half:]]
 
 
-def error_decoder(contracts: Iterable[Compiled], output: bytes) -> Interface | None:
+def error_decoder(
+    contracts: Iterable[CompiledContract], output: bytes
+) -> AbiDecoder | None:
     """Return a decoder for a custom error that `contracts` declare, or else None.
 
     If they disagree on the names of its parameters, the parameters have no names.
     """
     items = (at for made in contracts for at in made.abi if at.get("type") == "error")
-    decoders = ((item, Interface([item])) for item in items)
-    found = {entry: item for item, at in decoders if (entry := at.error_entry(output))}
-    item = next(iter(found.values()), None)
-    if item is not None and len(found) > 1:
+    decoders = ((item, AbiDecoder([item])) for item in items)
+    by_entry = {
+        entry: item for item, at in decoders if (entry := at.error_entry(output))
+    }
+    item = next(iter(by_entry.values()), None)
+    if item is not None and len(by_entry) > 1:
         item = {**item, "inputs": [{**at, "name": ""} for at in item["inputs"]]}
-    return None if item is None else Interface([item])
+    return None if item is None else AbiDecoder([item])
 
 
-def failing_line_of(failed: FailedCall, made: Compiled) -> str | None:
+def failing_source_line(failed: FailedCall, made: CompiledContract) -> str | None:
     """Return the source line at which a failure began in the contract `made`."""
-    frame = origin(failed.calls)
-    known = made.map.creation if is_creation(frame) else made.map
-    if known and not is_creation(frame):
-        known = known if known.is_of(failed.codes[called_address(frame)]) else None
-    lines = source_lines(failed, lambda each: known if each is frame else None)
+    frame = revert_origin(failed.calls)
+    source_map = made.map.creation if is_creation(frame) else made.map
+    if source_map and not is_creation(frame):
+        source_map = (
+            source_map
+            if source_map.matches_code(failed.codes[called_address(frame)])
+            else None
+        )
+    lines = source_lines(failed, lambda each: source_map if each is frame else None)
     return lines.get(id(frame))
 
 
-def raising_address(failed: FailedCall) -> str | None:
+def reverting_address(failed: FailedCall) -> str | None:
     """Return the address in whose name a failure began: a proxy, not its code."""
-    frame = origin(failed.calls)
+    frame = revert_origin(failed.calls)
     return frame.get("from" if frame["type"] == "DELEGATECALL" else "to")
 
 
 def is_custom_error(failed: FailedCall, builtin: tuple[bytes, ...]) -> bool:
     """Return whether a failure has revert data with a selector not in `builtin`."""
-    output = output_of(failed.calls)
+    output = frame_output(failed.calls)
     return bool(output) and not output.startswith(builtin)
 
 
@@ -219,7 +237,7 @@ class LogEmitters:
         self,
         known: KnownContracts,
         request: Callable[..., Any],
-        own: tuple[Address, Compiled],
+        own: tuple[Address, CompiledContract],
         block: str | Mapping[str, str],
         first_traceable: int,
     ) -> None:
@@ -235,18 +253,20 @@ class LogEmitters:
 
     def candidates(self, log: Log) -> Iterator[Sequence[Abi]]:
         """Yield groups of equally likely ABIs for a log, the most reliable first."""
-        at = address_of(log["address"])
-        own = [self._own.abi] if at == self._address else []
+        address = parse_address(log["address"])
+        own_abis = [self._own.abi] if address == self._address else []
         # The user has chosen an interface for its names, whatever code is behind it.
         if is_interface(self._own):
-            yield own
-        code = self._code(at)
+            yield own_abis
+        code = self._code(address)
         if code and may_delegate(code):
-            delegates = (self._identify(each) for each in self._delegates(log) - {at})
+            delegates = (
+                self._identify(each) for each in self._delegates(log) - {address}
+            )
             yield [made.abi for made in chain.from_iterable(delegates)]
-        yield own
-        yield [made.abi for made in self._identify(at)]
-        yield from ([made.abi] for made in self._known.wrappers(at, code))
+        yield own_abis
+        yield [made.abi for made in self._identify(address)]
+        yield from ([made.abi] for made in self._known.wrappers(address, code))
 
     def interfaces(self) -> Sequence[Abi]:
         """Return the ABIs that describe no particular contract, such as IERC20."""
@@ -260,20 +280,20 @@ class LogEmitters:
         """Return whether the test's contract may emit the events of other code."""
         return may_delegate(self._code(self._address) or b"")
 
-    def _identify(self, at: Address) -> list[Compiled]:
-        return self._known.identify(at, self._code(at))
+    def _identify(self, address: Address) -> list[CompiledContract]:
+        return self._known.identify(address, self._code(address))
 
-    def _code(self, at: Address) -> bytes | None:
+    def _code(self, address: Address) -> bytes | None:
         def code_of(account: Address) -> bytes:
             code = self._request("eth_getCode", f"0x{account.hex()}", self._block)
             return bytes.fromhex(code[2:])
 
-        if at not in self._codes:
+        if address not in self._codes:
             try:
-                self._codes[at] = running_code(at, code_of)
+                self._codes[address] = running_code(address, code_of)
             except DevChainError:  # The block was reverted or pruned.
-                self._codes[at] = None
-        return self._codes[at]
+                self._codes[address] = None
+        return self._codes[address]
 
     def _delegates(self, log: Log) -> set[Address]:
         """Return the addresses of the code that emitted a log."""
@@ -282,8 +302,10 @@ class LogEmitters:
             self._traces[transaction] = []
             if int(log["blockNumber"], 16) >= self._first_traceable:
                 with contextlib.suppress(DevChainError):  # The block may be gone.
-                    ran = self._request(TRACE, transaction, WITH_LOGS)
-                    self._traces[transaction] = list(frames(ran))
+                    call_trace = self._request(
+                        TRACE_METHOD, transaction, CALL_TRACER_WITH_LOGS
+                    )
+                    self._traces[transaction] = list(walk_frames(call_trace))
         return {
             called_address(frame)
             for frame in self._traces[transaction]

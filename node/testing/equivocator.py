@@ -43,26 +43,26 @@ class Equivocator:
         self._mesh = mesh
         self._key = key
         self._domain = domain
-        self._tell_all = mesh.broadcast
+        self._original_broadcast = mesh.broadcast
         mesh.broadcast = self.broadcast  # type: ignore[method-assign]
 
     def broadcast(self, message: WireMessage) -> None:
         """Send a conflicting message to half of the peers, then the real one to all."""
-        other = self._other(message)
+        other = self._conflicting_message(message)
         if other is not None:
             peers = sorted(peer.address for peer in self._mesh.peers())
             for peer in peers[::2]:
                 self._mesh.send(peer, other)
-        self._tell_all(message)
+        self._original_broadcast(message)
 
-    def _other(self, message: WireMessage) -> WireMessage | None:
-        draft = contradiction(message)
+    def _conflicting_message(self, message: WireMessage) -> WireMessage | None:
+        draft = conflicting_draft(message)
         if draft is None or message.signed.author != self._key.address:  # type: ignore[union-attr]
             return None
         return sign_draft(draft, self._domain, self._key)
 
 
-def contradiction(message: WireMessage) -> Draft | None:
+def conflicting_draft(message: WireMessage) -> Draft | None:
     """Return an unsigned message like `message`, but for a different block.
 
     Return None unless `message` is a PROPOSAL, PREPARE or COMMIT.

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol, Self, TypeAlias
 
-from chandlery.node.devchain.sources.interfaces import Abi, AbiEntry, Value
+from chandlery.node.devchain.sources.interfaces import Abi, AbiEntry, AbiParameter
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.testing import abi
 from chandlery.node.testing.comparable import parse_hex
@@ -38,7 +38,7 @@ class Event(Mapping[Any, Any]):
         if name.startswith(("__", "_Event__")):
             raise AttributeError(name)
         if name in ("address", "emitter") and self.__emitter is not None:
-            return abi.address_of(self.__emitter)
+            return abi.to_address(self.__emitter)
         raise AttributeError(self.__missing(name))
 
     def __missing(self, name: str) -> str:
@@ -82,18 +82,18 @@ class Event(Mapping[Any, Any]):
         return f"{self.__title}({fields})"
 
 
-class Hashed(bytes):
+class HashedArgument(bytes):
     """An indexed event argument of which the log stores only the hash.
 
     That applies to strings, bytes, arrays and structs. The object compares equal to the
     hash, as bytes or as a hex string, and also to the original value.
     """
 
-    _field: Value
+    _field: AbiParameter
 
-    def __new__(cls, word: bytes, field: Value | None = None) -> Self:
+    def __new__(cls, word: bytes, field: AbiParameter | None = None) -> Self:
         hashed = super().__new__(cls, word)
-        hashed._field = field or Value("bytes", "", ())
+        hashed._field = field or AbiParameter("bytes", "", ())
         return hashed
 
     def __eq__(self, other: object) -> bool:
@@ -104,7 +104,7 @@ class Hashed(bytes):
         if isinstance(text, bytes) and bytes(self) == keccak256(bytes(text)):
             return True
         try:
-            return bytes(self) == abi.topic_of(self._field, other)
+            return bytes(self) == abi.indexed_topic(self._field, other)
         except abi.ArgumentError:
             return NotImplemented
 
@@ -114,18 +114,18 @@ class Hashed(bytes):
     __hash__ = bytes.__hash__
 
 
-class _Declared:
+class _DeclaredEvent:
     """One event of an ABI."""
 
     def __init__(self, item: Mapping[str, Any]) -> None:
-        self.entry = entry = AbiEntry.of(item)
+        self.entry = entry = AbiEntry.from_json(item)
         is_anonymous = item.get("anonymous")
         digest = keccak256(entry.signature.encode())
         self.topic = None if is_anonymous else f"0x{digest.hex()}"
         self._indexed = [field for field in entry.inputs if field.is_indexed]
-        self._plain = [field for field in entry.inputs if not field.is_indexed]
+        self._unindexed = [field for field in entry.inputs if not field.is_indexed]
 
-    def has_topics_of(self, log: Log) -> bool:
+    def matches_topics(self, log: Log) -> bool:
         """Return whether a log has this event's signature hash and number of topics."""
         topics = log["topics"]
         return topics[:1] == [self.topic] and len(topics) == len(self._indexed) + 1
@@ -138,30 +138,32 @@ class _Declared:
         topics, data = list(log["topics"]), bytes.fromhex(log["data"][2:])
         if self.topic is not None and topics[:1] != [self.topic]:
             return None
-        words = [bytes.fromhex(each[2:]) for each in topics[self.topic is not None :]]
-        if len(words) != len(self._indexed):
+        indexed_topics = [
+            bytes.fromhex(each[2:]) for each in topics[self.topic is not None :]
+        ]
+        if len(indexed_topics) != len(self._indexed):
             return None
         try:
-            plain = abi.decode(self._plain, data)
-            indexed = list(map(_indexed_value, self._indexed, words))
+            data_values = abi.decode(self._unindexed, data)
+            indexed = list(map(_indexed_value, self._indexed, indexed_topics))
         except ValueError as error:
             if self.topic is None:
                 return None
             message = f"a log does not fit the event {self.entry.signature}: {error}"
             raise ValueError(message) from None
-        if self.topic is None and abi.encode(self._plain, plain) != data:
+        if self.topic is None and abi.encode(self._unindexed, data_values) != data:
             return None
-        sources = iter(plain), iter(indexed)
+        sources = iter(data_values), iter(indexed)
         values = [next(sources[field.is_indexed]) for field in self.entry.inputs]
-        keys = abi.keys_of(self.entry.inputs)
+        keys = abi.parameter_names(self.entry.inputs)
         return Event(
             self.entry.name, dict(zip(keys, values, strict=True)), log.get("address")
         )
 
 
-def _indexed_value(field: Value, word: bytes) -> Any:
+def _indexed_value(field: AbiParameter, word: bytes) -> Any:
     is_hashed = field.kind in ("string", "bytes") or field.kind[-1] in ")]"
-    return Hashed(word, field) if is_hashed else abi.decode([field], word)[0]
+    return HashedArgument(word, field) if is_hashed else abi.decode([field], word)[0]
 
 
 class _Decoder:
@@ -169,19 +171,21 @@ class _Decoder:
 
     def __init__(self, entries: Abi) -> None:
         self.entries = entries
-        self.events = [_Declared(at) for at in entries if at.get("type") == "event"]
+        self.events = [
+            _DeclaredEvent(at) for at in entries if at.get("type") == "event"
+        ]
 
-    def named(self, name: str) -> list[_Declared]:
+    def named(self, name: str) -> list[_DeclaredEvent]:
         """Return the events with this name or signature."""
         return [at for at in self.events if name in (at.entry.name, at.entry.signature)]
 
-    def matching(self, log: Log, with_anonymous: bool = True) -> list[_Declared]:
+    def matching(self, log: Log, with_anonymous: bool = True) -> list[_DeclaredEvent]:
         """Return the events that a log may be.
 
         Anonymous events are tried only if the log's first topic matches no other event.
         """
-        if found := [event for event in self.events if event.has_topics_of(log)]:
-            return found
+        if matches := [event for event in self.events if event.matches_topics(log)]:
+            return matches
         first = next(iter(log["topics"]), "")
         if not with_anonymous or any(event.topic == first for event in self.events):
             return []
@@ -194,11 +198,11 @@ _decoders: dict[int, _Decoder] = {}
 
 
 def _decoder(entries: Abi) -> _Decoder:
-    if (found := _decoders.get(id(entries))) is None:
+    if (decoder := _decoders.get(id(entries))) is None:
         if len(_decoders) >= MAX_CACHED_ABIS:
             _decoders.clear()
-        found = _decoders[id(entries)] = _Decoder(entries)
-    return found
+        decoder = _decoders[id(entries)] = _Decoder(entries)
+    return decoder
 
 
 def decode_declared(entries: Abi, name: str, log: Log) -> Event | None:
@@ -253,14 +257,20 @@ class Events:
             raise TypeError("events are selected by name, as in events.Transfer[-1]")
         name = name.replace(" ", "")
         emitters = self.__emitters() if self.__emitters else None
-        wanted = self.__own.named(name)
-        if not (wanted or self.__is_foreign(name, emitters)):
-            known = dict.fromkeys(event.entry.signature for event in self.__own.events)
-            raise AttributeError(f"there is no event {name}; known: {', '.join(known)}")
-        topics = [event.topic for event in wanted if event.topic is not None]
-        logs = self.__logs(topics if topics and len(topics) == len(wanted) else None)
-        found = (_decode(log, name, *self.__matching(log, emitters)) for log in logs)
-        return abi.Array(event for event in found if event is not None)
+        named_events = self.__own.named(name)
+        if not (named_events or self.__is_foreign(name, emitters)):
+            signatures = dict.fromkeys(
+                event.entry.signature for event in self.__own.events
+            )
+            raise AttributeError(
+                f"there is no event {name}; known: {', '.join(signatures)}"
+            )
+        topics = [event.topic for event in named_events if event.topic is not None]
+        logs = self.__logs(
+            topics if topics and len(topics) == len(named_events) else None
+        )
+        decoded = (_decode(log, name, *self.__matching(log, emitters)) for log in logs)
+        return abi.Array(event for event in decoded if event is not None)
 
     def __getattr__(self, name: str) -> list[Event]:
         if name.startswith(("__", "_Events__")):
@@ -288,24 +298,26 @@ class Events:
 
     def __matching(
         self, log: Log, emitters: Emitters | None
-    ) -> tuple[list[_Declared], bool]:
+    ) -> tuple[list[_DeclaredEvent], bool]:
         """Return the events that a log may be, and whether their names apply to it."""
         if emitters is None:
             return self.__own.matching(log), True
         for group in emitters.candidates(log):
-            if found := [at for each in group for at in _decoder(each).matching(log)]:
-                return found, True
-        if found := _with_topics_of(log, emitters.interfaces()):
-            return found, True
-        return _with_topics_of(log, [self.__own.entries, *emitters.others()]), False
+            if matches := [at for each in group for at in _decoder(each).matching(log)]:
+                return matches, True
+        if matches := _events_matching_topics(log, emitters.interfaces()):
+            return matches, True
+        return _events_matching_topics(
+            log, [self.__own.entries, *emitters.others()]
+        ), False
 
 
-def _with_topics_of(log: Log, abis: Iterable[Abi]) -> list[_Declared]:
+def _events_matching_topics(log: Log, abis: Iterable[Abi]) -> list[_DeclaredEvent]:
     return [at for each in abis for at in _decoder(each).matching(log, False)]
 
 
 def _decode(
-    log: Log, name: str, matching: Sequence[_Declared], has_names: bool
+    log: Log, name: str, matching: Sequence[_DeclaredEvent], has_names: bool
 ) -> Event | None:
     """Decode a log if it is the event `name`, and otherwise return None.
 

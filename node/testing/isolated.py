@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, NamedTuple, Protocol
 
-from chandlery.node.devchain.blocks import Step
-from chandlery.node.devchain.history import Checkpoint, Made
+from chandlery.node.devchain.blocks import ChainStep
+from chandlery.node.devchain.history import Checkpoint, RecordedStep
 
-DIFFERENCES = {"tracer": "prestateTracer", "tracerConfig": {"diffMode": True}}
+STATE_DIFF_TRACER = {"tracer": "prestateTracer", "tracerConfig": {"diffMode": True}}
 
 
 class RequestTarget(Protocol):
@@ -24,9 +24,9 @@ class RequestTarget(Protocol):
 
     def request(self, method: str, *params: Any) -> Any: ...
 
-    def made_by(self, steps: Sequence[Step]) -> list[Made]: ...
+    def attach_receipts(self, steps: Sequence[ChainStep]) -> list[RecordedStep]: ...
 
-    def repeat(self, made: Sequence[Made]) -> bool: ...
+    def replay_steps(self, made: Sequence[RecordedStep]) -> bool: ...
 
 
 class SavedState(NamedTuple):
@@ -47,28 +47,28 @@ class Restorable(RequestTarget, Protocol):
     is_closed: bool
 
     @property
-    def steps(self) -> list[Step]: ...
+    def steps(self) -> list[ChainStep]: ...
 
-    def keep(self) -> SavedState: ...
+    def save_state(self) -> SavedState: ...
 
-    def bring_back(self, rest: SavedState) -> None: ...
+    def restore_state(self, rest: SavedState) -> None: ...
 
-    def is_at(self, rest: SavedState) -> bool: ...
+    def is_in_state(self, rest: SavedState) -> bool: ...
 
     def failures(self) -> str: ...
 
 
 @dataclass
-class _Account:
+class _AccountDelta:
     """The net changes to one account."""
 
-    earned: int = 0
+    balance_delta: int = 0
     nonce: int = 0
     code: str | None = None
     slots: dict[str, str] = field(default_factory=dict)
 
 
-class Changes:
+class FixtureChanges:
     """The changes that a shared pytest fixture made to a chain in the middle of a test.
 
     pytest reuses the fixture in later tests, so the fixture's changes must persist. But
@@ -81,36 +81,40 @@ class Changes:
     fixture's net changes directly to the accounts.
     """
 
-    def __init__(self, chain: RequestTarget, steps: Sequence[Step]) -> None:
+    def __init__(self, chain: RequestTarget, steps: Sequence[ChainStep]) -> None:
         """Record the changes `steps`, which are mined blocks or direct account updates.
 
         They must be the most recent changes to `chain`.
         """
-        self._made = chain.made_by(steps)
-        self._accounts: dict[str, _Account] = defaultdict(_Account)
+        self._recorded_steps = chain.attach_receipts(steps)
+        self._accounts: dict[str, _AccountDelta] = defaultdict(_AccountDelta)
         for kind, content in steps:
             if kind == "block":
                 digest = f"0x{content.digest.hex()}"
-                for ran in chain.request("debug_traceBlockByHash", digest, DIFFERENCES):
-                    self._add(ran["result"]["pre"], ran["result"]["post"])
+                for tx_trace in chain.request(
+                    "debug_traceBlockByHash", digest, STATE_DIFF_TRACER
+                ):
+                    self._add(tx_trace["result"]["pre"], tx_trace["result"]["post"])
             elif kind == "edit":
-                for at, change in content.items():
-                    self._edit(f"0x{at.hex()}", change)
+                for address, change in content.items():
+                    self._edit(f"0x{address.hex()}", change)
 
     def _add(self, before: dict[str, Any], after: dict[str, Any]) -> None:
-        for at, then in after.items():
-            known, account = before.get(at, {}), self._accounts[at]
-            if "balance" in then:
-                earned = int(then["balance"], 16) - int(known.get("balance", "0x0"), 16)
-                account.earned += earned
-            account.nonce = max(account.nonce, then.get("nonce", 0))
-            account.code = then.get("code", account.code)
-            emptied = dict.fromkeys(known.get("storage", ()), "0x0")
-            account.slots.update(emptied | then.get("storage", {}))
+        for address, post_state in after.items():
+            pre_state, account = before.get(address, {}), self._accounts[address]
+            if "balance" in post_state:
+                balance_delta = int(post_state["balance"], 16) - int(
+                    pre_state.get("balance", "0x0"), 16
+                )
+                account.balance_delta += balance_delta
+            account.nonce = max(account.nonce, post_state.get("nonce", 0))
+            account.code = post_state.get("code", account.code)
+            emptied = dict.fromkeys(pre_state.get("storage", ()), "0x0")
+            account.slots.update(emptied | post_state.get("storage", {}))
 
-    def _edit(self, at: str, change: Any) -> None:
-        account = self._accounts[at]
-        account.earned += change.balance or 0
+    def _edit(self, address: str, change: Any) -> None:
+        account = self._accounts[address]
+        account.balance_delta += change.balance or 0
         account.nonce = max(account.nonce, change.nonce or 0)
         if change.code is not None:
             account.code = f"0x{change.code.hex()}"
@@ -118,24 +122,26 @@ class Changes:
 
     def apply(self, chain: RequestTarget) -> None:
         """Apply the recorded changes to the chain's current state."""
-        if chain.repeat(self._made):
+        if chain.replay_steps(self._recorded_steps):
             return
         for method, *params in self._requests(chain):
             chain.request(method, *params)
 
     def _requests(self, chain: RequestTarget) -> Iterator[tuple[str, ...]]:
-        for at, account in self._accounts.items():
-            if account.earned:
-                held = int(chain.request("eth_getBalance", at, "latest"), 16)
-                balance = max(0, held + account.earned)
-                yield "anvil_setBalance", at, hex(balance)
-            nonce = int(chain.request("eth_getTransactionCount", at, "latest"), 16)
+        for address, account in self._accounts.items():
+            if account.balance_delta:
+                current_balance = int(
+                    chain.request("eth_getBalance", address, "latest"), 16
+                )
+                balance = max(0, current_balance + account.balance_delta)
+                yield "anvil_setBalance", address, hex(balance)
+            nonce = int(chain.request("eth_getTransactionCount", address, "latest"), 16)
             if account.nonce > nonce:
-                yield "anvil_setNonce", at, hex(account.nonce)
+                yield "anvil_setNonce", address, hex(account.nonce)
             if account.code is not None:
-                yield "anvil_setCode", at, account.code
+                yield "anvil_setCode", address, account.code
             for slot, value in account.slots.items():
-                yield "anvil_setStorageAt", at, slot, value
+                yield "anvil_setStorageAt", address, slot, value
 
 
 class Isolated:
@@ -145,11 +151,11 @@ class Isolated:
 
     def __init__(self, chain: Restorable) -> None:
         self._chain = chain
-        self._rest: SavedState | None = None
-        self._later: list[Changes] = []
+        self._saved_state: SavedState | None = None
+        self._permanent_changes: list[FixtureChanges] = []
 
     def __enter__(self) -> "Isolated":
-        self._rest = self._chain.keep()
+        self._saved_state = self._chain.save_state()
         return self
 
     def __exit__(
@@ -160,7 +166,7 @@ class Isolated:
     ) -> None:
         """Restore the chain, and add a note on failed transactions to any exception.
 
-        Raises CannotBringBack if the earlier state cannot be restored.
+        Raises CheckpointRestoreError if the earlier state cannot be restored.
         """
         chain = self._chain
         if chain.is_closed:
@@ -169,26 +175,28 @@ class Isolated:
             failures = chain.failures()
             if failures:
                 error.add_note(f"failed transactions:\n{failures}")
-        if self._rest is not None:
-            chain.bring_back(self._rest)
-        for changes in self._later:
+        if self._saved_state is not None:
+            chain.restore_state(self._saved_state)
+        for changes in self._permanent_changes:
             changes.apply(chain)
 
     @contextlib.contextmanager
-    def lasting(self) -> Iterator[None]:
+    def permanent_scope(self) -> Iterator[None]:
         """Return a nested context manager whose changes to the chain are permanent.
 
         Those changes survive the exit from the enclosing `with chain.isolated()`
         statement.
         """
         chain, before = self._chain, self._chain.steps
-        is_first = self._rest is not None and chain.is_at(self._rest)
+        is_first = self._saved_state is not None and chain.is_in_state(
+            self._saved_state
+        )
         yield
         if chain.is_closed:
             return
         if is_first:
-            self._rest = chain.keep()
+            self._saved_state = chain.save_state()
             return
         steps = chain.steps[len(before) :]
         if steps:
-            self._later.append(Changes(chain, steps))
+            self._permanent_changes.append(FixtureChanges(chain, steps))

@@ -3,9 +3,9 @@
 Both indirectly import the elliptic-curve pairing modules of py_ecc. These modules
 compute large tables on import, which takes a third of the time until the first test
 passes. web3.py needs them only for beacon chain keystores (EIP-2335), so `import_web3`
-defers the import until such a keystore is created. `no_pairings` defers it until a
-contract on py-evm computes a pairing. Any other code that imports py_ecc gets the real
-module.
+defers the import until such a keystore is created. `defer_pairing_imports` defers it
+until a contract on py-evm computes a pairing. Any other code that imports py_ecc gets
+the real module.
 """
 
 import contextlib
@@ -21,7 +21,7 @@ BLS_ORDER = 0x73EDA753299D7D483339D80809A1D80553BDA402FFFE5BFEFFFFFFFF00000001
 
 
 @contextlib.contextmanager
-def no_collection() -> Iterator[None]:
+def gc_paused() -> Iterator[None]:
     """Pause garbage collection. Large imports trigger it often but free little."""
     was_enabled = gc.isenabled()
     gc.disable()
@@ -32,7 +32,7 @@ def no_collection() -> Iterator[None]:
             gc.enable()
 
 
-class _Postponed:
+class _LazyAttribute:
     """A proxy for an object whose module is imported on first use."""
 
     def __init__(self, module: str, name: str) -> None:
@@ -40,43 +40,45 @@ class _Postponed:
         self._name = name
 
     def __getattr__(self, attribute: str) -> Any:
-        return getattr(self._found(), attribute)
+        return getattr(self._resolve(), attribute)
 
     def __call__(self, *arguments: Any) -> Any:
-        return self._found()(*arguments)
+        return self._resolve()(*arguments)
 
-    def _found(self) -> Any:
+    def _resolve(self) -> Any:
         return getattr(importlib.import_module(self._module), self._name)
 
 
-KEYSTORES = ("py_ecc.bls", "py_ecc.bls12_381")
-PAIRINGS = (
+KEYSTORE_MODULES = ("py_ecc.bls", "py_ecc.bls12_381")
+PAIRING_MODULES = (
     "py_ecc.optimized_bls12_381.optimized_pairing",
     "py_ecc.optimized_bn128.optimized_pairing",
 )
-POSTPONED: dict[str, dict[str, Any]] = {
+LAZY_ATTRIBUTES: dict[str, dict[str, Any]] = {
     "py_ecc.bls": {
-        "G2ProofOfPossession": _Postponed("py_ecc.bls", "G2ProofOfPossession")
+        "G2ProofOfPossession": _LazyAttribute("py_ecc.bls", "G2ProofOfPossession")
     },
     "py_ecc.bls12_381": {"curve_order": BLS_ORDER},
     **{
-        module: {n: _Postponed(module, n) for n in ("pairing", "final_exponentiate")}
-        for module in PAIRINGS
+        module: {
+            n: _LazyAttribute(module, n) for n in ("pairing", "final_exponentiate")
+        }
+        for module in PAIRING_MODULES
     },
 }
 
 
-class _Placeholder(ModuleType):
+class _LazyModule(ModuleType):
     """A placeholder in sys.modules for a module that is slow to import.
 
-    The names listed in POSTPONED are served without importing the real module.
+    The names listed in LAZY_ATTRIBUTES are served without importing the real module.
     """
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
             raise AttributeError(name)
-        if name in POSTPONED[self.__name__]:
-            return POSTPONED[self.__name__][name]
+        if name in LAZY_ATTRIBUTES[self.__name__]:
+            return LAZY_ATTRIBUTES[self.__name__][name]
         sys.modules.pop(self.__name__, None)
         return getattr(importlib.import_module(self.__name__), name)
 
@@ -84,7 +86,7 @@ class _Placeholder(ModuleType):
 def import_web3() -> None:
     """Import web3.py, deferring the slow import of py_ecc's pairing modules."""
     import_eth_account()
-    with no_collection():
+    with gc_paused():
         import web3  # noqa: F401
 
 
@@ -94,7 +96,7 @@ def import_eth_account() -> None:
     Also install chandlery's faster signing backend for eth_keys.
     """
     if "eth_keyfile" not in sys.modules:
-        with _postponed(KEYSTORES), no_collection():
+        with _defer_imports(KEYSTORE_MODULES), gc_paused():
             import eth_account  # noqa: F401
     from chandlery.common.ethereum import eth_keys_backend
 
@@ -102,17 +104,17 @@ def import_eth_account() -> None:
 
 
 @contextlib.contextmanager
-def no_pairings() -> Iterator[None]:
+def defer_pairing_imports() -> Iterator[None]:
     """Return a context manager in which py-evm can be imported without the slow import
     of py_ecc's pairing modules.
     """
-    with _postponed(PAIRINGS), no_collection():
+    with _defer_imports(PAIRING_MODULES), gc_paused():
         yield
 
 
 @contextlib.contextmanager
-def _postponed(modules: Sequence[str]) -> Iterator[None]:
-    placed = [_Placeholder(name) for name in modules if name not in sys.modules]
+def _defer_imports(modules: Sequence[str]) -> Iterator[None]:
+    placed = [_LazyModule(name) for name in modules if name not in sys.modules]
     sys.modules.update({module.__name__: module for module in placed})
     try:
         yield

@@ -1,8 +1,9 @@
 """Gas and coverage reports: `--chandlery-gas` and `--chandlery-coverage`.
 
-A `Recorder` collects the gas per function and the executed lines from dev chain traces,
-as plain data. Under pytest-xdist, each worker records its own chains and the controller
-merges the results. Coverage is reported as text and as an lcov tracefile.
+A `GasCoverageRecorder` collects the gas per function and the executed lines from dev
+chain traces, as plain data. Under pytest-xdist, each worker records its own chains and
+the controller merges the results. Coverage is reported as text and as an lcov
+tracefile.
 
 Source of the lcov format: geninfo(1), "FILES".
 """
@@ -18,17 +19,17 @@ from typing import Any, NamedTuple, Protocol
 
 import pytest
 
-from chandlery.common.documents import Unreadable, read_text
+from chandlery.common.documents import UnreadableInputError, read_text
 from chandlery.node.devchain.node import DevNode
-from chandlery.node.devchain.output import Traced
-from chandlery.node.devchain.sources.interfaces import Interface, address_of
+from chandlery.node.devchain.output import CapturedTrace
+from chandlery.node.devchain.sources.interfaces import AbiDecoder, parse_address
 from chandlery.node.devchain.sources.project import Sources
 from chandlery.node.devchain.sources.source_map import SourceMap, find_source
 from chandlery.node.execution.executor import StateView, UnknownState
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
 
-FUNCTION = re.compile(
+FUNCTION_PATTERN = re.compile(
     r"^\s*(?:function\s+(\w+)|def\s+(\w+)|(constructor|receive|fallback)\b)"
 )
 
@@ -56,7 +57,7 @@ class CoveredFunction(NamedTuple):
     calls: int
 
 
-def branches_of(sources: Sources) -> dict[Branch, int]:
+def all_branches(sources: Sources) -> dict[Branch, int]:
     """Return every branch of the known contracts, with a count of zero."""
     return {
         Branch(known.file_at(at).path, known.lines[at], column, is_jump): 0
@@ -68,28 +69,30 @@ def branches_of(sources: Sources) -> dict[Branch, int]:
     }
 
 
-def taken(known: SourceMap, counters: Set[int]) -> Counter[Branch]:
+def branches_taken(known: SourceMap, counters: Set[int]) -> Counter[Branch]:
     """Return the branches that one call took, given its executed program counters."""
-    found: Counter[Branch] = Counter()
-    for at in counters & known.branches.keys():
-        column, target = known.branches[at]
-        for is_jump, to in ((False, at + 1), (True, target)):
-            path = known.file_at(at).path
-            found[Branch(path, known.lines[at], column, is_jump)] += to in counters
-    return found
+    branch_counts: Counter[Branch] = Counter()
+    for pc in counters & known.branches.keys():
+        column, target = known.branches[pc]
+        for is_jump, to in ((False, pc + 1), (True, target)):
+            path = known.file_at(pc).path
+            branch_counts[Branch(path, known.lines[pc], column, is_jump)] += (
+                to in counters
+            )
+    return branch_counts
 
 
-def functions_of(path: str, lines: Mapping[int, int]) -> Iterator[CoveredFunction]:
+def covered_functions(path: str, lines: Mapping[int, int]) -> Iterator[CoveredFunction]:
     """Yield the functions of a file that have code, given its hit counts by line."""
-    found = find_source(path, Path("x"))
+    source_path = find_source(path, Path("x"))
     try:
-        text = read_text(found).splitlines() if found else []
-    except Unreadable:
+        text = read_text(source_path).splitlines() if source_path else []
+    except UnreadableInputError:
         return
     heads = [
         (at, match)
         for at, line in enumerate(text, 1)
-        if (match := FUNCTION.match(line))
+        if (match := FUNCTION_PATTERN.match(line))
     ]
     ends = [at for at, _ in heads[1:]] + [len(text) + 1]
     for (start, match), end in zip(heads, ends, strict=False):
@@ -99,30 +102,30 @@ def functions_of(path: str, lines: Mapping[int, int]) -> Iterator[CoveredFunctio
             yield CoveredFunction(start, name, max(counts))
 
 
-CREATION = "(deployment)"
-CALLS = ("CALL", "CALLCODE", "DELEGATECALL", "STATICCALL", "CREATE", "CREATE2")
+DEPLOYMENT_LABEL = "(deployment)"
+CALL_OPCODES = ("CALL", "CALLCODE", "DELEGATECALL", "STATICCALL", "CREATE", "CREATE2")
 """The opcodes that start a subcall."""
-NOT_BEGUN = (
+NOT_STARTED_ERRORS = (
     *("insufficient balance for transfer", "max call depth exceeded"),
     *("nonce uint64 overflow", "contract address collision"),
 )
-DELEGATION = bytes.fromhex("ef0100")
+DELEGATION_PREFIX = bytes.fromhex("ef0100")
 
-Row = tuple[str, str, str]
+GasRowKey = tuple[str, str, str]
 """A gas table row: the contract, the function, and "transaction" or "call"."""
 Line = tuple[str, int]
 """A source line: its path and its line number."""
 
 
-class Recorder:
+class GasCoverageRecorder:
     """Collects gas and coverage data from the dev chains passed to `follow`."""
 
     def __init__(self, sources: Sources, with_lines: bool) -> None:
         self._sources = sources
         self._with_lines = with_lines
-        self._interfaces: dict[int, Interface] = {}
+        self._interfaces: dict[int, AbiDecoder] = {}
         self._statements: dict[int, dict[int, Line]] = {}
-        self.gas: dict[Row, Counter[int]] = {}
+        self.gas: dict[GasRowKey, Counter[int]] = {}
         """A histogram of gas usage for each contract function. Each histogram maps an
         amount of gas to a number of calls.
         """
@@ -130,76 +133,88 @@ class Recorder:
         """The number of calls that executed each line."""
         self.branches: Counter[Branch] = Counter()
         """The number of calls that took each branch."""
-        self.known: set[Line] = set()
+        self.known_lines: set[Line] = set()
         """The executable source lines that pytest-xdist workers reported."""
-        self.missed = 0
+        self.untraced_count = 0
         """The number of transactions and calls for which no opcode trace was available.
         """
 
-    def follow(self, node: DevNode) -> None:
+    def attach(self, node: DevNode) -> None:
         """Record every transaction and call on this chain from now on."""
 
-        def note(traced: Traced) -> None:
+        def record_trace(traced: CapturedTrace) -> None:
             try:
                 view = node.chain.view(traced.digest)
             except UnknownState:
-                self.missed += 1
+                self.untraced_count += 1
                 return
             self.add(traced, view)
 
-        node.report.explainer.follow(note, self._with_lines)
+        node.report.explainer.subscribe_to_traces(record_trace, self._with_lines)
 
-    def add(self, traced: Traced, view: StateView) -> None:
+    def add(self, traced: CapturedTrace, view: StateView) -> None:
         """Record the gas and coverage of one trace."""
-        maps = _Maps(self._sources, view)
+        maps = _SourceMapLookup(self._sources, view)
         if traced.is_transaction:
             self._add_gas(traced.calls, maps, "transaction")
         if not self._with_lines:
             return
         if traced.steps is None:
-            self.missed += 1
+            self.untraced_count += 1
             return
-        for call, counters in executed(traced.calls, traced.steps, maps.has_steps):
-            known = maps.of(call)
-            if known is not None:
-                places = self._statements_of(known)
-                self.lines.update({places[at] for at in counters & places.keys()})
-                self.branches.update(taken(known, counters))
+        for call, counters in executed_counters(
+            traced.calls, traced.steps, maps.has_steps
+        ):
+            source_map = maps.source_map_for(call)
+            if source_map is not None:
+                statements = self._statement_lines(source_map)
+                self.lines.update(
+                    {statements[at] for at in counters & statements.keys()}
+                )
+                self.branches.update(branches_taken(source_map, counters))
 
-    def _add_gas(self, call: Mapping[str, Any], maps: "_Maps", by: str) -> None:
+    def _add_gas(
+        self, call: Mapping[str, Any], maps: "_SourceMapLookup", call_kind: str
+    ) -> None:
         """Record the gas of a call and its subcalls, except for those that failed."""
-        waiting = [(call, by)]
+        waiting = [(call, call_kind)]
         while waiting:
-            call, by = waiting.pop()
+            call, call_kind = waiting.pop()
             waiting += [(inner, "call") for inner in call.get("calls", ())]
-            name = "" if call.get("error") else maps.name_of(call)
+            name = "" if call.get("error") else maps.contract_name(call)
             if name:
-                row = (name, self._function(maps.of(call), call), by)
+                row = (
+                    name,
+                    self._function_name(maps.source_map_for(call), call),
+                    call_kind,
+                )
                 used = int(call["gasUsed"], 16)
                 self.gas.setdefault(row, Counter())[used] += 1
 
-    def _function(self, known: SourceMap | None, call: Mapping[str, Any]) -> str:
+    def _function_name(
+        self, source_map: SourceMap | None, call: Mapping[str, Any]
+    ) -> str:
         if call["type"].startswith("CREATE"):
-            return CREATION
-        if known is None:
+            return DEPLOYMENT_LABEL
+        if source_map is None:
             return str(call["input"][:10])
-        interface = self._interfaces.get(id(known))
+        interface = self._interfaces.get(id(source_map))
         if interface is None:
-            interface = self._interfaces[id(known)] = Interface(known.abi)
+            interface = self._interfaces[id(source_map)] = AbiDecoder(source_map.abi)
         data = bytes.fromhex(call["input"][2:10])
-        found = interface.functions.get(data)
-        return found.signature if found else "(default)"
+        abi_entry = interface.functions.get(data)
+        return abi_entry.signature if abi_entry else "(default)"
 
-    def _statements_of(self, known: SourceMap) -> Mapping[int, Line]:
-        found = self._statements.get(id(known))
-        if found is None:
-            found = self._statements[id(known)] = known.statements()
-        return found
+    def _statement_lines(self, source_map: SourceMap) -> Mapping[int, Line]:
+        statements = self._statements.get(id(source_map))
+        if statements is None:
+            statements = self._statements[id(source_map)] = source_map.statements()
+        return statements
 
     def all_branches(self) -> dict[Branch, int]:
         """Return the count of every branch, including those never taken."""
-        known = branches_of(self._sources) if self._with_lines else {}
-        return known | dict(self.branches)
+        declared = all_branches(self._sources) if self._with_lines else {}
+        return declared | dict(self.branches)
 
     # -- merging results across processes
 
@@ -212,23 +227,23 @@ class Recorder:
                 set(self._sources.statements()) if self._with_lines else ()
             ),
             "branches": [[*at, count] for at, count in self.all_branches().items()],
-            "missed": self.missed,
+            "missed": self.untraced_count,
         }
 
     def merge(self, data: Mapping[str, Any]) -> None:
         """Add the result of another process's `data`."""
-        for contract, function, by, used in data["gas"]:
-            row = (contract, function, by)
+        for contract, function, call_kind, used in data["gas"]:
+            row = (contract, function, call_kind)
             self.gas.setdefault(row, Counter()).update(dict(used))
         for path, line, count in data["lines"]:
             self.lines[path, line] += count
         for *branch, count in data["branches"]:
             self.branches[Branch(*branch)] += count
-        self.known.update((path, line) for path, line in data["known"])
-        self.missed += data["missed"]
+        self.known_lines.update((path, line) for path, line in data["known"])
+        self.untraced_count += data["missed"]
 
 
-class _Maps:
+class _SourceMapLookup:
     """Looks up the source maps of the contracts in a trace."""
 
     def __init__(self, sources: Sources, view: StateView) -> None:
@@ -236,44 +251,44 @@ class _Maps:
         self._view = view
         self._codes: dict[str, bytes] = {}
 
-    def name_of(self, call: Mapping[str, Any]) -> str:
+    def contract_name(self, call: Mapping[str, Any]) -> str:
         """Return the called contract's name, or "" if its source is unknown.
 
         If no sources were loaded at all, the name is derived from the hash of the
         contract's code.
         """
-        known = self.of(call)
-        if known is None and call["type"].startswith("CREATE"):
-            known = self._sources.of(bytes.fromhex(call.get("output", "0x")[2:]))
-        if known is not None or self._sources:
-            return self._sources.title_of(known) if known else ""
+        source_map = self.source_map_for(call)
+        if source_map is None and call["type"].startswith("CREATE"):
+            source_map = self._sources.of(bytes.fromhex(call.get("output", "0x")[2:]))
+        if source_map is not None or self._sources:
+            return self._sources.display_name(source_map) if source_map else ""
         code = b"" if call["type"] == "SELFDESTRUCT" else self._code(call["to"])
         return f"code {keccak256(code)[:4].hex()}" if code else ""
 
-    def of(self, call: Mapping[str, Any]) -> SourceMap | None:
+    def source_map_for(self, call: Mapping[str, Any]) -> SourceMap | None:
         """Return the source map of the code that a call ran, if it is known."""
         if call["type"].startswith("CREATE"):
-            return self._sources.creating(bytes.fromhex(call["input"][2:]))
+            return self._sources.creation_source_map(bytes.fromhex(call["input"][2:]))
         return self._sources.of(self._code(call["to"]))
 
     def has_steps(self, call: Mapping[str, Any]) -> bool:
         """Return whether a call executed any instructions."""
-        if call.get("error") in NOT_BEGUN:
+        if call.get("error") in NOT_STARTED_ERRORS:
             return False
         if call["type"].startswith("CREATE"):
             return len(call["input"]) > len("0x")
         return bool(self._code(call["to"]))
 
-    def _code(self, at: str) -> bytes:
-        if at not in self._codes:
-            code = self._view.code(address_of(at))
-            if code.startswith(DELEGATION):
-                code = self._view.code(Address(code[len(DELEGATION) :]))
-            self._codes[at] = code
-        return self._codes[at]
+    def _code(self, address: str) -> bytes:
+        if address not in self._codes:
+            code = self._view.code(parse_address(address))
+            if code.startswith(DELEGATION_PREFIX):
+                code = self._view.code(Address(code[len(DELEGATION_PREFIX) :]))
+            self._codes[address] = code
+        return self._codes[address]
 
 
-class _Open:
+class _OpenFrame:
     """A call frame while a trace is being processed. It holds the program counters
     executed so far and the number of subcalls started so far.
     """
@@ -281,15 +296,17 @@ class _Open:
     def __init__(self, call: Mapping[str, Any]) -> None:
         self.call = call
         self.counters: set[int] = set()
-        self.begun = 0
+        self.started_subcalls = 0
 
-    def next(self) -> Mapping[str, Any] | None:
+    def next_subcall(self) -> Mapping[str, Any] | None:
         """Return the subcall that the next call instruction starts, if any."""
         inner = self.call.get("calls", ())
-        return inner[self.begun] if self.begun < len(inner) else None
+        return (
+            inner[self.started_subcalls] if self.started_subcalls < len(inner) else None
+        )
 
 
-def executed(
+def executed_counters(
     tree: Mapping[str, Any],
     steps: Sequence[Mapping[str, Any]],
     has_steps: Callable[[Mapping[str, Any]], bool],
@@ -304,60 +321,69 @@ def executed(
     instruction for such a call enters no new frame. It must not be matched with a
     subcall that did run code.
     """
-    calls = [_Open(tree)]
-    caller: _Open | None = None
+    calls = [_OpenFrame(tree)]
+    caller: _OpenFrame | None = None
     """The frame that executed a call or create opcode in the previous step, if any."""
     for step in steps:
         depth = step["depth"]
         while len(calls) > depth:
-            ended = calls.pop()
-            yield ended.call, ended.counters
+            finished_call = calls.pop()
+            yield finished_call.call, finished_call.counters
         last = calls[-1]
-        if last is caller and (called := last.next()) is not None:
+        if last is caller and (called := last.next_subcall()) is not None:
             is_entered = depth > len(calls)
-            last.begun += is_entered or not has_steps(called)
+            last.started_subcalls += is_entered or not has_steps(called)
             if is_entered:
-                calls.append(_Open(called))
+                calls.append(_OpenFrame(called))
         calls[-1].counters.add(step["pc"])
-        caller = calls[-1] if step["op"] in CALLS else None
-    for ended in calls:
-        yield ended.call, ended.counters
+        caller = calls[-1] if step["op"] in CALL_OPCODES else None
+    for finished_call in calls:
+        yield finished_call.call, finished_call.counters
 
 
-TITLES = ("", "by", "times", "min", "mean", "median", "max")
-FOREIGN = frozenset({"node_modules", "site-packages"})
-LIBRARIES = "lib"
+GAS_COLUMN_TITLES = ("", "by", "times", "min", "mean", "median", "max")
+DEPENDENCY_FOLDERS = frozenset({"node_modules", "site-packages"})
+FOUNDRY_LIB_FOLDER = "lib"
 """The folder in which Foundry keeps dependencies."""
 
-Hits = Mapping[str, Mapping[int, int]]
+LineHits = Mapping[str, Mapping[int, int]]
 """The number of calls that executed each line, by path and line number."""
 
 
-def gas_lines(gas: Mapping[Row, Counter[int]]) -> Iterator[str]:
+def gas_lines(gas: Mapping[GasRowKey, Counter[int]]) -> Iterator[str]:
     """Yield the lines of the gas report, with one table per contract."""
     rows = sorted(gas)
     if not rows:
         yield "no transaction succeeded on a dev chain"
         return
     table = [
-        (function, by, *_figures(gas[name, function, by]))
+        (function, by, *_gas_statistics(gas[name, function, by]))
         for name, function, by in rows
     ]
-    widths = [max(map(len, column)) for column in zip(TITLES, *table, strict=True)]
+    widths = [
+        max(map(len, column)) for column in zip(GAS_COLUMN_TITLES, *table, strict=True)
+    ]
     for name, group in groupby(zip(rows, table, strict=True), lambda pair: pair[0][0]):
-        yield _aligned((name, *TITLES[1:]), [max(widths[0], len(name)), *widths[1:]])
+        yield _format_row(
+            (name, *GAS_COLUMN_TITLES[1:]), [max(widths[0], len(name)), *widths[1:]]
+        )
         for _, row in group:
-            yield _aligned(row, [max(widths[0], len(name)), *widths[1:]])
+            yield _format_row(row, [max(widths[0], len(name)), *widths[1:]])
         yield ""
 
 
-def _figures(used: Counter[int]) -> tuple[str, ...]:
-    each = sorted(used.elements())
-    figures = (each[0], statistics.mean(each), statistics.median(each), each[-1])
-    return (f"{len(each):,}", *(f"{figure:,.0f}" for figure in figures))
+def _gas_statistics(used: Counter[int]) -> tuple[str, ...]:
+    samples = sorted(used.elements())
+    figures = (
+        samples[0],
+        statistics.mean(samples),
+        statistics.median(samples),
+        samples[-1],
+    )
+    return (f"{len(samples):,}", *(f"{figure:,.0f}" for figure in figures))
 
 
-def _aligned(cells: Sequence[str], widths: Sequence[int]) -> str:
+def _format_row(cells: Sequence[str], widths: Sequence[int]) -> str:
     """Format a table row, left-aligning the first two columns."""
     texts = [
         cell.ljust(width) for cell, width in zip(cells[:2], widths[:2], strict=True)
@@ -368,50 +394,57 @@ def _aligned(cells: Sequence[str], widths: Sequence[int]) -> str:
     return "  ".join([*texts, *numbers])
 
 
-def hits_of(
+def line_hit_counts(
     sources: Sources, ran: Mapping[Line, int], known: Iterable[Line] = ()
-) -> Hits:
+) -> LineHits:
     """Return the hit count of every executable line outside dependencies.
 
     `known` adds the executable lines that other processes reported.
     """
-    found: dict[str, dict[int, int]] = {}
+    hits_by_file: dict[str, dict[int, int]] = {}
     for path, line in {*sources.statements(), *known}:
-        if not _is_foreign(path):
-            found.setdefault(path, {})[line] = ran.get((path, line), 0)
-    return {path: dict(sorted(lines.items())) for path, lines in sorted(found.items())}
+        if not _is_dependency(path):
+            hits_by_file.setdefault(path, {})[line] = ran.get((path, line), 0)
+    return {
+        path: dict(sorted(lines.items()))
+        for path, lines in sorted(hits_by_file.items())
+    }
 
 
-def _is_foreign(path: str) -> bool:
+def _is_dependency(path: str) -> bool:
     parts = PurePath(path).parts
-    return parts[0] == LIBRARIES or not FOREIGN.isdisjoint(parts)
+    return parts[0] == FOUNDRY_LIB_FOLDER or not DEPENDENCY_FOLDERS.isdisjoint(parts)
 
 
-def coverage_lines(hits: Hits) -> Iterator[str]:
+def coverage_lines(hits: LineHits) -> Iterator[str]:
     """Yield the coverage table: one row per file, with the lines that never ran."""
     width = max([len(path) for path in hits] + [len("total")])
     total = missing = 0
     for path, lines in hits.items():
         left = [line for line, count in lines.items() if not count]
         total, missing = total + len(lines), missing + len(left)
-        share = _share(len(lines), len(left))
-        yield f"{path.ljust(width)}  {share}  {_spans(left, list(lines))}".rstrip()
-    yield f"{'total'.ljust(width)}  {_share(total, missing)}"
+        share = _format_coverage(len(lines), len(left))
+        yield (
+            f"{path.ljust(width)}  {share}  {_format_line_ranges(left, list(lines))}"
+        ).rstrip()
+    yield f"{'total'.ljust(width)}  {_format_coverage(total, missing)}"
 
 
-def _share(total: int, missing: int) -> str:
+def _format_coverage(total: int, missing: int) -> str:
     """Format a coverage ratio, rounded down so that 100% means every line ran."""
     percent = 100 * (total - missing) // total if total else 100
     return f"{total - missing:>5} of {total:<5} {percent:>3}%"
 
 
-def _spans(missing: Sequence[int], known: Sequence[int]) -> str:
+def _format_line_ranges(missing: Sequence[int], line_numbers: Sequence[int]) -> str:
     """Format the numbers of unexecuted lines as ranges, such as "3-7, 12".
 
     Lines without code do not interrupt a range.
     """
     spans: list[list[int]] = []
-    after = {line: known[at + 1 : at + 2] for at, line in enumerate(known)}
+    after = {
+        line: line_numbers[at + 1 : at + 2] for at, line in enumerate(line_numbers)
+    }
     for line in missing:
         if spans and after[spans[-1][-1]] == [line]:
             spans[-1].append(line)
@@ -422,27 +455,30 @@ def _spans(missing: Sequence[int], known: Sequence[int]) -> str:
     )
 
 
-def structure_line(hits: Hits, branches: Mapping[Branch, int]) -> str:
+def function_branch_summary(hits: LineHits, branches: Mapping[Branch, int]) -> str:
     """Return the summary line of function and branch coverage."""
-    functions = [each for path in hits for each in functions_of(path, hits[path])]
-    own = [count for at, count in branches.items() if at.path in hits]
-    ran = sum(1 for each in functions if each.calls)
-    chosen = sum(1 for count in own if count)
-    return f"functions {ran} of {len(functions)}, branches {chosen} of {len(own)}"
+    functions = [each for path in hits for each in covered_functions(path, hits[path])]
+    branch_counts = [count for at, count in branches.items() if at.path in hits]
+    called_count = sum(1 for each in functions if each.calls)
+    taken_count = sum(1 for count in branch_counts if count)
+    return (
+        f"functions {called_count} of {len(functions)}, branches {taken_count} of "
+        f"{len(branch_counts)}"
+    )
 
 
-def lcov(hits: Hits, branches: Mapping[Branch, int] | None = None) -> str:
+def lcov(hits: LineHits, branches: Mapping[Branch, int] | None = None) -> str:
     """Return the coverage data as an lcov tracefile."""
-    parts = (_record(path, hits[path], branches or {}) for path in hits)
+    parts = (_lcov_record(path, hits[path], branches or {}) for path in hits)
     return "".join(f"{line}\n" for part in parts for line in part)
 
 
-def _record(
+def _lcov_record(
     path: str, lines: Mapping[int, int], branches: Mapping[Branch, int]
 ) -> Iterable[str]:
     yield "TN:"
     yield f"SF:{path}"
-    functions = list(functions_of(path, lines))
+    functions = list(covered_functions(path, lines))
     for line, name, _ in functions:
         yield f"FN:{line},{name}"
     for _, name, calls in functions:
@@ -450,13 +486,15 @@ def _record(
     if functions:
         yield f"FNF:{len(functions)}"
         yield f"FNH:{sum(1 for each in functions if each.calls)}"
-    own = sorted((at, count) for at, count in branches.items() if at.path == path)
-    for at, count in own:
-        shown = count if lines.get(at.line) else "-"
-        yield f"BRDA:{at.line},{at.column},{int(at.is_jump)},{shown}"
-    if own:
-        yield f"BRF:{len(own)}"
-        yield f"BRH:{sum(1 for _, count in own if count)}"
+    file_branches = sorted(
+        (at, count) for at, count in branches.items() if at.path == path
+    )
+    for branch, count in file_branches:
+        count_text = count if lines.get(branch.line) else "-"
+        yield f"BRDA:{branch.line},{branch.column},{int(branch.is_jump)},{count_text}"
+    if file_branches:
+        yield f"BRF:{len(file_branches)}"
+        yield f"BRH:{sum(1 for _, count in file_branches if count)}"
     for line, count in lines.items():
         yield f"DA:{line},{count}"
     yield f"LF:{len(lines)}"
@@ -464,8 +502,8 @@ def _record(
     yield "end_of_record"
 
 
-OUTPUT = "chandlery_measured"
-NO_SOURCES = (
+WORKER_OUTPUT_KEY = "chandlery_measured"
+NO_SOURCES_MESSAGE = (
     "no contract sources are known: deploy contracts by name, or set devchain_sources "
     "= artifacts (the compiler's output) in the ini file"
 )
@@ -477,7 +515,7 @@ class _Worker(Protocol):
     workeroutput: dict[str, Any]
 
 
-class Measuring:
+class GasCoveragePlugin:
     """A pytest plugin that records gas and coverage, and reports them at the end."""
 
     def __init__(self, config: pytest.Config, sources: Sources) -> None:
@@ -487,23 +525,23 @@ class Measuring:
         self._shows_lines = config.getoption("chandlery_coverage")
 
     @cached_property
-    def _recorder(self) -> Recorder:
-        return Recorder(self._sources, with_lines=self._shows_lines)
+    def _recorder(self) -> GasCoverageRecorder:
+        return GasCoverageRecorder(self._sources, with_lines=self._shows_lines)
 
-    def follow(self, node: DevNode) -> None:
+    def attach(self, node: DevNode) -> None:
         """Record the transactions and calls on a chain."""
-        self._recorder.follow(node)
+        self._recorder.attach(node)
 
     def pytest_sessionfinish(self) -> None:
         """In a pytest-xdist worker, pass the recorded data to the controller."""
         output = getattr(self._config, "workeroutput", None)
         if output is not None:
-            output[OUTPUT] = self._recorder.data()
+            output[WORKER_OUTPUT_KEY] = self._recorder.data()
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_testnodedown(self, node: _Worker) -> None:
         """Merge the data of a finished pytest-xdist worker, unless it crashed."""
-        data = getattr(node, "workeroutput", {}).get(OUTPUT)
+        data = getattr(node, "workeroutput", {}).get(WORKER_OUTPUT_KEY)
         if data:
             self._recorder.merge(data)
 
@@ -513,26 +551,26 @@ class Measuring:
         """Print the reports and write the lcov file."""
         if self._config.option.collectonly:
             return
-        say, recorder = terminalreporter.write_line, self._recorder
+        write_line, recorder = terminalreporter.write_line, self._recorder
         if self._shows_gas:
             terminalreporter.section("gas used on dev chains")
             for line in gas_lines(recorder.gas):
-                say(line)
-        is_known = bool(self._sources) or bool(recorder.known)
+                write_line(line)
+        is_known = bool(self._sources) or bool(recorder.known_lines)
         if self._shows_lines and is_known:
             terminalreporter.section("lines run on dev chains")
-            hits = hits_of(self._sources, recorder.lines, recorder.known)
+            hits = line_hit_counts(self._sources, recorder.lines, recorder.known_lines)
             for line in coverage_lines(hits):
-                say(line)
+                write_line(line)
             path = Path(self._config.getoption("chandlery_lcov"))
             branches = recorder.all_branches()
-            say(structure_line(hits, branches))
+            write_line(function_branch_summary(hits, branches))
             path.write_text(lcov(hits, branches))
-            say(f"written to {path}")
+            write_line(f"written to {path}")
         if not is_known:
-            say(NO_SOURCES)
-        if recorder.missed:
-            say(
-                f"{recorder.missed} transactions or calls were too long to trace for "
-                "coverage"
+            write_line(NO_SOURCES_MESSAGE)
+        if recorder.untraced_count:
+            write_line(
+                f"{recorder.untraced_count} transactions or calls were too long to "
+                "trace for coverage"
             )

@@ -17,19 +17,19 @@ from functools import partial, update_wrapper
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from chandlery.common.endpoints import PAST_PROXIES
-from chandlery.common.installed import PYTHON_MODULE
-from chandlery.common.jsonrpc import RpcAnswerError, call
+from chandlery.common.endpoints import NO_PROXY_KWARGS
+from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.devchain.accounts import BALANCE_WEI
 from chandlery.node.networks.layout import (
+    LocalNode,
     NetworkPlan,
-    NodePlace,
     change_settings,
     create_network,
 )
-from chandlery.node.networks.mnemonic import MNEMONIC
+from chandlery.node.networks.mnemonic import DEFAULT_MNEMONIC
 from chandlery.node.networks.planning import plan_network
 from chandlery.node.networks.relays import RelayMesh
 from chandlery.node.networks.settings import (
@@ -37,7 +37,7 @@ from chandlery.node.networks.settings import (
     NetworkSettings,
     read_settings,
 )
-from chandlery.node.testing.background import Background
+from chandlery.node.testing.background import BackgroundLoop
 from chandlery.node.testing.lazy_imports import import_eth_account, import_web3
 from chandlery.node.testing.network_contracts import DEADLINE_S, NetworkContracts
 
@@ -68,7 +68,7 @@ class Validator:
     `url` is its JSON-RPC endpoint, and `address` its validator address in hex.
     """
 
-    def __init__(self, place: NodePlace) -> None:
+    def __init__(self, place: LocalNode) -> None:
         self.name = place.name
         self.url = place.rpc_url
         self.address = "0x" + place.address.hex()
@@ -86,15 +86,19 @@ class Validator:
         """
         if self.is_running:
             return
-        self._forget()
-        how = (
+        self._close_stdin()
+        entry_args = (
             ["chandlery.node.testing.equivocator"]
             if is_liar
             else ["chandlery", "start"]
         )
         # The child_process wrapper makes the node exit when the test process exits,
         # even if the test process is killed.
-        command = [*PYTHON_MODULE, "chandlery.node.testing.child_process", *how]
+        command = [
+            *RUN_MODULE_COMMAND,
+            "chandlery.node.testing.child_process",
+            *entry_args,
+        ]
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
                 [*command, str(self._place.directory)],
@@ -119,7 +123,7 @@ class Validator:
             self._process.kill()
             self._process.wait()
             self._is_paused = False
-            self._forget()
+            self._close_stdin()
 
     def pause(self) -> None:
         """Pause the process with SIGSTOP. Raises NetworkFailed if it is not running."""
@@ -131,25 +135,25 @@ class Validator:
         self._signal(signal.SIGCONT)
         self._is_paused = False
 
-    def ask_to_end(self) -> None:
+    def send_sigterm(self) -> None:
         """Send SIGTERM without waiting."""
         if self._process is not None:
             if self._is_paused:
                 self.kill()
             self._process.terminate()
 
-    def end(self) -> None:
+    def terminate(self) -> None:
         """Send SIGTERM, and SIGKILL after a timeout."""
-        self.ask_to_end()
+        self.send_sigterm()
         if self._process is None:
             return
         try:
             self._process.wait(STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             self.kill()
-        self._forget()
+        self._close_stdin()
 
-    def _forget(self) -> None:
+    def _close_stdin(self) -> None:
         """Close the stdin pipe of a process that has exited."""
         if self._process is not None and self._process.stdin is not None:
             self._process.stdin.close()
@@ -168,7 +172,7 @@ class Validator:
         """
         try:
             return call(self.url, method, *params, timeout_s=REQUEST_TIMEOUT_S)
-        except RpcAnswerError as error:
+        except RpcResponseError as error:
             raise RuntimeError(f"{self.name}: {error.message}") from None
 
     def height(self) -> int | None:
@@ -184,8 +188,8 @@ class Validator:
         """Return the proofs that this node has collected of validators signing
         conflicting messages (`qbft_getEvidence`).
         """
-        found: list[dict[str, Any]] = self.request("qbft_getEvidence")
-        return found
+        evidence_list: list[dict[str, Any]] = self.request("qbft_getEvidence")
+        return evidence_list
 
     def has_height(self, height: int) -> bool:
         """Return whether the node has reached `height`.
@@ -194,16 +198,16 @@ class Validator:
         """
         if not self.is_running:
             raise NetworkFailed(f"{self.name} is not running: restart it first")
-        found = self.height()
-        return found is not None and found >= height
+        current_height = self.height()
+        return current_height is not None and current_height >= height
 
     def status(self) -> dict[str, Any] | None:
         """Return the result of `qbft_status`, or None if the node does not respond."""
         if self._is_paused or not self.is_running:
             return None
         try:
-            found: dict[str, Any] = self.request("qbft_status")
-            return found
+            node_status: dict[str, Any] = self.request("qbft_status")
+            return node_status
         except OSError:
             return None
 
@@ -220,7 +224,7 @@ class Validator:
 
         def probe() -> bool:
             if not self.is_running:
-                tail = "\n".join(self._tail(LOG_TAIL_LINES))
+                tail = "\n".join(self._log_tail(LOG_TAIL_LINES))
                 raise NetworkFailed(f"{self.name} ended:\n{tail}")
             return self.height() is not None
 
@@ -243,9 +247,11 @@ class Validator:
                 f"{self.name} {self.address}: height {status['head']['height']}, "
                 f"{peers} peers, consensus {consensus}"
             )
-        return "\n".join([text, *("  " + line for line in self._tail(LOG_TAIL_LINES))])
+        return "\n".join(
+            [text, *("  " + line for line in self._log_tail(LOG_TAIL_LINES))]
+        )
 
-    def _tail(self, lines: int) -> list[str]:
+    def _log_tail(self, lines: int) -> list[str]:
         try:
             with self._log.open(errors="replace") as log:
                 return [line.rstrip() for line in deque(log, lines)]
@@ -257,7 +263,7 @@ T = TypeVar("T")
 
 CHAIN_ID = 31_337
 HOST = "127.0.0.1"
-ATTEMPTS = 3
+MAX_START_ATTEMPTS = 3
 """Maximum number of attempts to start a network. Free ports are chosen before the nodes
 bind them, so another process may take one first.
 """
@@ -267,10 +273,10 @@ CONSENSUS = ConsensusConfig(
     round_timeout_ms=1_000,
     round_timeout_cap_factor=4,
 )
-LISTENERS = ("host", "rpc_port", "p2p_port")
+LISTENER_SETTINGS = ("host", "rpc_port", "p2p_port")
 SETTINGS = (
     *("config", "consensus"),
-    *(key.name for key in fields(NetworkSettings) if key.name not in LISTENERS),
+    *(key.name for key in fields(NetworkSettings) if key.name not in LISTENER_SETTINGS),
 )
 NODE_LISTENERS = {
     **dict.fromkeys(("rpc.host", "p2p.host", "metrics.host"), HOST),
@@ -289,7 +295,9 @@ def _plan(validators: int | None, settings: Mapping[str, Any]) -> NetworkPlan:
     consensus = overrides.pop("consensus", CONSENSUS)
     values, source = read_settings(path and Path(path), overrides)
     plan = plan_network(
-        GivenSettings(replace(values, mnemonic=values.mnemonic or MNEMONIC), source),
+        GivenSettings(
+            replace(values, mnemonic=values.mnemonic or DEFAULT_MNEMONIC), source
+        ),
         NetworkPlan(chain_id=CHAIN_ID, balance_wei=BALANCE_WEI, consensus=consensus),
     )
     nodes = {
@@ -346,7 +354,7 @@ class QbftNetwork(NetworkContracts):
         self._directory = directory
         self._plan = _plan(validators, settings)
         super().__init__(self._plan.consensus)
-        self._current = 0
+        self._current_node = 0
         """The index of the node that the contract methods use."""
         self._groups: list[set[int]] = []
         self._clients: dict[str, Web3] = {}
@@ -357,7 +365,7 @@ class QbftNetwork(NetworkContracts):
         """
         self.nodes: list[Validator] = []
         self._relays = RelayMesh()
-        self._background: Background | None = None
+        self._background: BackgroundLoop | None = None
         self._signer: AccountSigner | None = None
 
     # -- lifecycle
@@ -372,13 +380,13 @@ class QbftNetwork(NetworkContracts):
 
         Raises NetworkFailed if a node exits, and TimeoutError if one takes over 60 s.
         """
-        for attempt in range(1, ATTEMPTS + 1):
+        for attempt in range(1, MAX_START_ATTEMPTS + 1):
             try:
                 self._start(self._directory / f"net{attempt}")
                 return
             except NetworkFailed as error:
                 self.stop()
-                if attempt == ATTEMPTS or "cannot listen" not in str(error):
+                if attempt == MAX_START_ATTEMPTS or "cannot listen" not in str(error):
                     raise
 
     def stop(self) -> None:
@@ -386,9 +394,9 @@ class QbftNetwork(NetworkContracts):
         if self._signer is not None:
             self._signer.close()
         for node in self.nodes:
-            node.ask_to_end()
+            node.send_sigterm()
         for node in self.nodes:
-            node.end()
+            node.terminate()
         if self._background is not None:
             self._background.run(self._relays.close())
             self._background.stop()
@@ -396,13 +404,13 @@ class QbftNetwork(NetworkContracts):
         self._signer, self._clients = None, {}
 
     def _start(self, directory: Path) -> None:
-        places = create_network(directory, self._plan)
-        self._background = Background()
-        self._background.run(self._relays.connect(dict(enumerate(places))))
-        for at, place in enumerate(places):
-            peers = self._relays.peers_of(at)
-            change_settings(place.directory / "node.toml", {"p2p.peers": peers})
-        self.nodes = [Validator(place) for place in places]
+        nodes = create_network(directory, self._plan)
+        self._background = BackgroundLoop()
+        self._background.run(self._relays.connect(dict(enumerate(nodes))))
+        for index, local_node in enumerate(nodes):
+            peers = self._relays.relayed_peer_lines(index)
+            change_settings(local_node.directory / "node.toml", {"p2p.peers": peers})
+        self.nodes = [Validator(place) for place in nodes]
         for node in self.nodes:
             node.start()
         for node in self.nodes:
@@ -420,8 +428,8 @@ class QbftNetwork(NetworkContracts):
         import_web3()
         from web3 import Web3
 
-        client = Web3(Web3.HTTPProvider(self.nodes[node].url, PAST_PROXIES))
-        self._let_sign(client, node)
+        client = Web3(Web3.HTTPProvider(self.nodes[node].url, NO_PROXY_KWARGS))
+        self._add_signing_middleware(client, node)
         return client
 
     def async_w3(self, node: int = 0) -> "AsyncWeb3[Any]":
@@ -429,15 +437,17 @@ class QbftNetwork(NetworkContracts):
         from web3 import AsyncHTTPProvider, AsyncWeb3
 
         client = AsyncWeb3(AsyncHTTPProvider(self.nodes[node].url))
-        self._let_sign(client, node)
+        self._add_signing_middleware(client, node)
         return client
 
     def client(self) -> "Web3":
         if (url := self._url()) not in self._clients:
-            self._clients[url] = self.w3(self._current)
+            self._clients[url] = self.w3(self._current_node)
         return self._clients[url]
 
-    def _let_sign(self, client: "Web3 | AsyncWeb3[Any]", node: int) -> None:
+    def _add_signing_middleware(
+        self, client: "Web3 | AsyncWeb3[Any]", node: int
+    ) -> None:
         signing: Any = self._account_signer().middleware(self.nodes[node].url)
         client.middleware_onion.inject(signing, layer=0)
         if accounts := self.accounts:
@@ -455,9 +465,9 @@ class QbftNetwork(NetworkContracts):
     def accounts(self) -> "list[LocalAccount]":
         """The funded accounts: by default the dev chain's ten, with 10,000 ether."""
         import_eth_account()
-        from chandlery.node.testing.accounts import account_of
+        from chandlery.node.testing.accounts import account_from_key
 
-        return [account_of(key.secret) for key in self._plan.account_keys]
+        return [account_from_key(key.secret) for key in self._plan.account_keys]
 
     @property
     def default_sender(self) -> str:
@@ -476,10 +486,12 @@ class QbftNetwork(NetworkContracts):
         usable = max([active.difference(*groups), *groups], key=len)
         if not usable:
             raise NetworkFailed("no node is running: restart one first")
-        if self._current not in usable:
-            self._current = max(sorted(usable), key=lambda at: self.height(at) or 0)
-            self.wait_for_height(self._final_height, [self._current])
-        return self.nodes[self._current].url
+        if self._current_node not in usable:
+            self._current_node = max(
+                sorted(usable), key=lambda at: self.height(at) or 0
+            )
+            self.wait_for_height(self._final_height, [self._current_node])
+        return self.nodes[self._current_node].url
 
     # -- faults
 
@@ -509,7 +521,7 @@ class QbftNetwork(NetworkContracts):
         Half of its peers receive the conflicting messages. To make the node honest
         again, call `kill` and then `restart`.
         """
-        self.nodes[node].end()
+        self.nodes[node].terminate()
         self.nodes[node].start(is_liar=True)
         self.nodes[node].wait_until_answering(DEADLINE_S)
 
@@ -526,18 +538,18 @@ class QbftNetwork(NetworkContracts):
         Unlisted nodes form one more group. The call replaces any earlier partition.
         """
         self._groups = [set(group) for group in groups]
-        self._on_loop(partial(self._relays.partition, self._groups))
+        self._run_on_loop(partial(self._relays.partition, self._groups))
 
     def delay(self, seconds: float, nodes: Iterable[int] | None = None) -> None:
         """Set a one-way delay of `seconds` on all links of `nodes` (default: all)."""
-        self._on_loop(partial(self._relays.delay, seconds, nodes))
+        self._run_on_loop(partial(self._relays.delay, seconds, nodes))
 
     def heal(self) -> None:
         """Remove partitions and delays. Killed and paused nodes stay as they are."""
         self.delay(0.0)
         self.partition()
 
-    def _on_loop(self, change: Callable[[], None]) -> None:
+    def _run_on_loop(self, change: Callable[[], None]) -> None:
         async def run() -> None:
             change()
 
@@ -561,10 +573,10 @@ class QbftNetwork(NetworkContracts):
         Raises TimeoutError if a node takes longer than `within_s` seconds, and
         NetworkFailed if it is not running.
         """
-        for at in range(len(self.nodes)) if nodes is None else nodes:
-            node = self.nodes[at]
-            what = f"{node.name} at height {height}"
-            wait_until(partial(node.has_height, height), what, within_s)
+        for index in range(len(self.nodes)) if nodes is None else nodes:
+            node = self.nodes[index]
+            description = f"{node.name} at height {height}"
+            wait_until(partial(node.has_height, height), description, within_s)
 
     def wait_until(
         self, probe: Callable[[], T | None], what: str, within_s: float = DEADLINE_S

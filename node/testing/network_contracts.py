@@ -10,29 +10,29 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from chandlery.common.jsonrpc import RpcAnswerError, call
+from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.devchain.output import (
     CALL_TRACER,
-    PLAIN_STEPS,
-    Explained,
+    OPCODE_TRACER,
+    Explanation,
     explain,
-    has_burnt_much_gas,
+    may_be_endless_loop,
 )
 from chandlery.node.devchain.sources.project import Sources
-from chandlery.node.devchain.transact import SPARE_GAS
+from chandlery.node.devchain.transact import GAS_ESTIMATE_MARGIN
 from chandlery.node.primitives.types import Address
-from chandlery.node.rpc.signing import FEE_HEADROOM, SUGGESTED_PRIORITY_FEE_WEI
-from chandlery.node.testing.abi import address_of
-from chandlery.node.testing.calls import as_json
-from chandlery.node.testing.contracts import Deploying
+from chandlery.node.rpc.signing import FEE_HEADROOM_FACTOR, SUGGESTED_PRIORITY_FEE_WEI
+from chandlery.node.testing.abi import to_address
+from chandlery.node.testing.calls import params_to_json
+from chandlery.node.testing.contracts import ContractMethods
 from chandlery.node.testing.reverts import (
-    REVERTED,
+    REVERT_ERROR_CODE,
     DevChainError,
     chain_error,
-    is_failure,
+    is_execution_failure,
 )
 
 DEADLINE_S = 60.0
@@ -41,10 +41,10 @@ MAX_TRANSACTION_GAS = 2**24
 MAX_TRACE_BYTES = 2**28
 MAX_TRACE_DEPTH = 2_100
 """A call tree has two levels of JSON for each of the EVM's 1,024 levels of calls."""
-CALLS = {"tracer": CALL_TRACER.name}
+CALL_TRACER_OPTIONS = {"tracer": CALL_TRACER.name}
 
 
-class NetworkContracts(Deploying):
+class NetworkContracts(ContractMethods):
     """The contract methods of a network, which wait until each transaction is final."""
 
     def __init__(self, consensus: ConsensusConfig) -> None:
@@ -71,30 +71,34 @@ class NetworkContracts(Deploying):
             return call(
                 self._url(),
                 method,
-                *as_json(method, params),
+                *params_to_json(method, params),
                 timeout_s=DEADLINE_S,
                 most_bytes=MAX_TRACE_BYTES,
                 depth=MAX_TRACE_DEPTH,
             )
-        except RpcAnswerError as refusal:
+        except RpcResponseError as refusal:
             error = {"code": refusal.code, "message": refusal.message}
             error["data"] = refusal.data
-        raise self.reverted(error, None) if is_failure(error) else DevChainError(error)
+        raise (
+            self.to_reverted_error(error, None)
+            if is_execution_failure(error)
+            else DevChainError(error)
+        )
 
     def view_overrides(self) -> dict[str, str]:
         return {}
 
     def run_call(self, request: Mapping[str, Any], is_view: bool) -> str:
         simulation = _Simulation(self, request, "latest" if is_view else "pending")
-        trace = self._succeeded(simulation, simulation.gas)
+        trace = self._trace_or_raise(simulation, simulation.gas)
         return str(trace.get("output", "0x"))
 
     def send(self, request: Mapping[str, Any]) -> str:
         simulation = _Simulation(self, request, "pending")
-        gas = simulation.gas if "gas" in request else self._enough_gas(simulation)
+        gas = simulation.gas if "gas" in request else self._sufficient_gas(simulation)
         fees = {} if "gasPrice" in request else simulation.fees
         fields = {**fees, **request, "gas": hex(gas)}
-        fields |= {at: address_of(fields[at]) for at in ("from", "to") if at in fields}
+        fields |= {at: to_address(fields[at]) for at in ("from", "to") if at in fields}
         answer = self._sign_and_send(fields)
         if answer is None:
             raise chain_error(
@@ -105,53 +109,57 @@ class NetworkContracts(Deploying):
             raise DevChainError(answer["error"])
         sent = str(answer["result"])
         receipt = partial(self.request, "eth_getTransactionReceipt", sent)
-        found = wait_until(receipt, f"a block with the transaction {sent}", DEADLINE_S)
-        self._final_height = int(found["blockNumber"], 16)
+        mined_receipt = wait_until(
+            receipt, f"a block with the transaction {sent}", DEADLINE_S
+        )
+        self._final_height = int(mined_receipt["blockNumber"], 16)
         return sent
 
-    def _enough_gas(self, simulation: "_Simulation") -> int:
+    def _sufficient_gas(self, simulation: "_Simulation") -> int:
         """Return a gas limit with which the transaction runs as with ample gas."""
-        ample = self._succeeded(simulation, simulation.gas)
-        gas = int(ample["gasUsed"], 16) * 3 // 2 + SPARE_GAS
+        max_gas_outcome = self._trace_or_raise(simulation, simulation.gas)
+        gas = int(max_gas_outcome["gasUsed"], 16) * 3 // 2 + GAS_ESTIMATE_MARGIN
         while gas < simulation.gas:
-            trace = simulation.trace(gas, CALLS)
-            if all(trace.get(at) == ample.get(at) for at in ("gasUsed", "error")):
+            trace = simulation.trace(gas, CALL_TRACER_OPTIONS)
+            if all(
+                trace.get(at) == max_gas_outcome.get(at) for at in ("gasUsed", "error")
+            ):
                 return gas
             gas *= 2
         return simulation.gas
 
-    def _succeeded(self, simulation: "_Simulation", gas: int) -> Mapping[str, Any]:
+    def _trace_or_raise(self, simulation: "_Simulation", gas: int) -> Mapping[str, Any]:
         """Return the call tree of a simulation. Raises Reverted if it fails."""
-        trace: Mapping[str, Any] = simulation.trace(gas, CALLS)
-        explained = self._explained(trace, partial(simulation.trace, gas))
+        trace: Mapping[str, Any] = simulation.trace(gas, CALL_TRACER_OPTIONS)
+        explained = self._build_explanation(trace, partial(simulation.trace, gas))
         if not trace.get("error"):
             for line in explained.printed:
                 print(line)
             return trace
         data = trace.get("output", "0x")
-        error = {"code": REVERTED, "message": trace["error"], "data": data}
-        raise self.reverted(error, explained)
+        error = {"code": REVERT_ERROR_CODE, "message": trace["error"], "data": data}
+        raise self.to_reverted_error(error, explained)
 
-    def _explained(
+    def _build_explanation(
         self, trace: Mapping[str, Any], run: Callable[[Mapping[str, Any]], Any]
-    ) -> Explained:
-        def code_of(at: Address) -> bytes:
-            return bytes(self.code_at(at))
+    ) -> Explanation:
+        def code_of(address: Address) -> bytes:
+            return bytes(self.code_at(address))
 
         steps = []
-        if trace.get("error") and not has_burnt_much_gas(trace):
+        if trace.get("error") and not may_be_endless_loop(trace):
             with contextlib.suppress(DevChainError):  # The trace may be too long.
-                steps = run(PLAIN_STEPS.options)["structLogs"]
+                steps = run(OPCODE_TRACER.options)["structLogs"]
         return explain(self.sources, self._consensus.rules.fork, trace, steps, code_of)
 
-    def explanation_of(self, transaction: str) -> Explained | None:
+    def explain_transaction(self, transaction: str) -> Explanation | None:
         run = partial(self.request, "debug_traceTransaction", transaction)
         try:
-            return self._explained(run(CALLS), run)
+            return self._build_explanation(run(CALL_TRACER_OPTIONS), run)
         except DevChainError:
             return None
 
-    def failed_since(self, height: int) -> str | None:
+    def first_failure_since(self, height: int) -> str | None:
         for number in range(height + 1, int(self.request("eth_blockNumber"), 16) + 1):
             for receipt in self.request("eth_getBlockReceipts", hex(number)):
                 if not int(receipt["status"], 16):
@@ -179,8 +187,8 @@ class _Simulation:
     @property
     def fees(self) -> dict[str, str]:
         """The fee fields of the transaction."""
-        most = FEE_HEADROOM * self._base_fee + self._tip
-        return {"maxFeePerGas": hex(most), "maxPriorityFeePerGas": hex(self._tip)}
+        max_fee = FEE_HEADROOM_FACTOR * self._base_fee + self._tip
+        return {"maxFeePerGas": hex(max_fee), "maxPriorityFeePerGas": hex(self._tip)}
 
     def trace(self, gas: int, options: Mapping[str, Any]) -> Any:
         """Return the result of debug_traceCall with a gas limit and tracer options."""

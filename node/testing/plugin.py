@@ -43,13 +43,13 @@ if TYPE_CHECKING:
     from chandlery.node.testing.simulated import QbftSimulation
 
 
-ITEM = 4
+TEST_DEPTH = 4
 """The nesting depth of a test function. The session has depth 0, a package 1, a module
 2 and a class 3.
 """
 
 
-class _Level:
+class _ScopeState:
     """The saved dev chain states of one pytest scope: a test, class, module or package.
 
     The states are restored when the scope ends.
@@ -58,7 +58,7 @@ class _Level:
     def __init__(self, depth: int) -> None:
         self.depth = depth
         self.isolated: dict[InProcessChain, Isolated] = {}
-        self.is_passed_over = False
+        self.is_bypassed = False
         """True while pytest sets up a fixture that outlives this scope."""
 
     def begin(self) -> None:
@@ -66,7 +66,7 @@ class _Level:
         scope.
         """
         chains = sys.modules.get("chandlery.node.testing.chain")
-        for chain in chains.OPEN if chains else ():
+        for chain in chains.OPEN_CHAINS if chains else ():
             if chain not in self.isolated:
                 self.isolated[chain] = chain.isolated().__enter__()
 
@@ -76,22 +76,22 @@ class _Level:
             isolated.__exit__(None, None, None)
 
     @contextmanager
-    def passed_over(self) -> Iterator[None]:
+    def bypassed(self) -> Iterator[None]:
         """Return a context manager for setting up a fixture that outlives this scope.
 
         The fixture's changes to dev chains are not undone when this scope ends.
         """
-        with ExitStack() as lasting:
+        with ExitStack() as exit_stack:
             for isolated in self.isolated.values():
-                lasting.enter_context(isolated.lasting())
-            self.is_passed_over = True
+                exit_stack.enter_context(isolated.permanent_scope())
+            self.is_bypassed = True
             try:
                 yield
             finally:
-                self.is_passed_over = False
+                self.is_bypassed = False
 
 
-class Isolating:
+class IsolationPlugin:
     """A pytest plugin that undoes each test's changes to dev chains.
 
     A test's changes are undone after the test. A fixture's changes are undone when the
@@ -100,12 +100,12 @@ class Isolating:
     """
 
     def __init__(self) -> None:
-        self._levels: dict[pytest.Item | pytest.Collector, _Level] = {}
+        self._levels: dict[pytest.Item | pytest.Collector, _ScopeState] = {}
 
     @property
     def chains(self) -> list["InProcessChain"]:
         """The chains that the current test may have changed."""
-        levels = [each for each in self._levels.values() if each.depth == ITEM]
+        levels = [each for each in self._levels.values() if each.depth == TEST_DEPTH]
         return [chain for level in levels for chain in level.isolated]
 
     @pytest.hookimpl(wrapper=True)
@@ -115,18 +115,18 @@ class Isolating:
         """Keep a fixture's changes to the chains for as long as its scope lasts."""
         __tracebackhide__ = True
         self._begin(request.node)
-        depth = _depth_of(request.node)
+        depth = _scope_depth(request.node)
         deeper = [level for level in self._levels.values() if level.depth > depth]
         with ExitStack() as stack:
             for level in deeper:
-                if not level.is_passed_over:
-                    stack.enter_context(level.passed_over())
+                if not level.is_bypassed:
+                    stack.enter_context(level.bypassed())
             answer = yield
         # The fixture may have opened new dev chains. Save the state of those chains, so
         # that they are restored at the end of the fixture's scope and of each narrower
         # scope.
         for level in self._levels.values():
-            if level.depth >= depth and not level.is_passed_over:
+            if level.depth >= depth and not level.is_bypassed:
                 level.begin()
         return answer
 
@@ -136,34 +136,36 @@ class Isolating:
         self._begin(item)
 
     def _begin(self, node: pytest.Item | pytest.Collector) -> None:
-        depth = _depth_of(node)
+        depth = _scope_depth(node)
         if depth and node not in self._levels:
-            level = self._levels[node] = _Level(depth)
+            level = self._levels[node] = _ScopeState(depth)
             level.begin()
             node.addfinalizer(lambda: self._levels.pop(node).end())
 
 
-def _depth_of(node: pytest.Item | pytest.Collector) -> int:
+def _scope_depth(node: pytest.Item | pytest.Collector) -> int:
     """Return a pytest node's nesting depth, from 0 (the session) to 4 (a test)."""
     kinds = (pytest.Session, pytest.Package, pytest.Module, pytest.Class)
-    return next((at for at, kind in enumerate(kinds) if isinstance(node, kind)), ITEM)
+    return next(
+        (at for at, kind in enumerate(kinds) if isinstance(node, kind)), TEST_DEPTH
+    )
 
 
-MEASURING = "chandlery-measuring"
-ISOLATING = "chandlery-isolating"
-OVERRIDES = "chandlery-overridden-fixtures"
+MEASURING_PLUGIN_NAME = "chandlery-measuring"
+ISOLATION_PLUGIN_NAME = "chandlery-isolating"
+OVERRIDES_PLUGIN_NAME = "chandlery-overridden-fixtures"
 CONFTEST = "conftest.py"
 FORK_URL = "--fork-url"
 HYPOTHESIS_SETTINGS = "_hypothesis_internal_use_settings"
-HIDDEN = (
+HIDDEN_MODULE_PREFIXES = (
     "web3.",
     "chandlery.node.testing.",
     "chandlery.node.devchain.sources.",
     "cytoolz.",
     "toolz.",
 )
-NETWORKS: pytest.StashKey[list["QbftNetwork | QbftSimulation"]] = pytest.StashKey()
-SETTINGS = {
+NETWORKS_KEY: pytest.StashKey[list["QbftNetwork | QbftSimulation"]] = pytest.StashKey()
+INI_SETTINGS_HELP = {
     "executor": ("The EVM implementation: auto (default), native or pyevm"),
     "hardfork": (
         "The hard fork, such as cancun (default: osaka, or the forked chain's)"
@@ -193,9 +195,9 @@ SETTINGS = {
 }
 """The help texts of the ini options, whose names have the prefix `devchain_`."""
 BOOLEANS = {"true": True, "false": False}
-STARTS = frozenset({"fork_block", "fork_transaction_hash"})
+FORK_POINT_SETTINGS = frozenset({"fork_block", "fork_transaction_hash"})
 """The mutually exclusive settings for the point at which a fork starts."""
-CHOSEN: pytest.StashKey[dict[str, dict[str, Any]]] = pytest.StashKey()
+MARK_SETTINGS_KEY: pytest.StashKey[dict[str, dict[str, Any]]] = pytest.StashKey()
 MARKS = (
     "devchain(**settings): run the test on a dev chain with these settings, which "
     "override the ini options (chain_id, executor, automine, block_time_s, "
@@ -212,19 +214,21 @@ def pytest_configure(config: pytest.Config) -> None:
     for mark in MARKS:
         config.addinivalue_line("markers", mark)
     _prefer_earlier_fixtures(config.pluginmanager)
-    config.pluginmanager.register(Isolating(), ISOLATING)
+    config.pluginmanager.register(IsolationPlugin(), ISOLATION_PLUGIN_NAME)
     if config.getoption("chandlery_gas") or config.getoption("chandlery_coverage"):
         from chandlery.node.devchain.sources.source_map import SourcesError
-        from chandlery.node.testing.measuring import Measuring
+        from chandlery.node.testing.measuring import GasCoveragePlugin
 
         try:
             sources = _defaults(config)["sources"]
         except SourcesError as error:
             raise pytest.UsageError(f"devchain_sources: {error}") from None
-        config.pluginmanager.register(Measuring(config, sources), MEASURING)
+        config.pluginmanager.register(
+            GasCoveragePlugin(config, sources), MEASURING_PLUGIN_NAME
+        )
 
 
-def _keep_compiled(plugins: pytest.PytestPluginManager) -> None:
+def _disable_assert_rewriting(plugins: pytest.PytestPluginManager) -> None:
     """Stop pytest from rewriting the assert statements in chandlery's own modules.
 
     pytest rewrites every package that ships a plugin. For chandlery, that would take a
@@ -242,8 +246,10 @@ def _prefer_earlier_fixtures(plugins: pytest.PytestPluginManager) -> None:
     pytest uses the fixture that was registered last. So the conflicting fixtures of
     plugins loaded before chandlery are registered a second time.
     """
-    ours = {name for name, value in globals().items() if _fixture_name(value)}
-    theirs = ModuleType(OVERRIDES)
+    plugin_fixtures = {
+        name for name, value in globals().items() if _fixture_name(value)
+    }
+    overrides_module = ModuleType(OVERRIDES_PLUGIN_NAME)
     for plugin_name, plugin in plugins.list_name_plugin():
         if plugin is sys.modules[__name__]:
             break
@@ -253,10 +259,10 @@ def _prefer_earlier_fixtures(plugins: pytest.PytestPluginManager) -> None:
         owners = [plugin] if isinstance(plugin, ModuleType) else type(plugin).__mro__
         for owner in owners:
             for attribute, value in vars(owner).items():
-                if (name := _fixture_name(value)) in ours:
-                    setattr(theirs, name, getattr(plugin, attribute))
-    if not ours.isdisjoint(vars(theirs)):
-        plugins.register(theirs, OVERRIDES)
+                if (name := _fixture_name(value)) in plugin_fixtures:
+                    setattr(overrides_module, name, getattr(plugin, attribute))
+    if not plugin_fixtures.isdisjoint(vars(overrides_module)):
+        plugins.register(overrides_module, OVERRIDES_PLUGIN_NAME)
 
 
 def _fixture_name(value: object) -> str:
@@ -275,7 +281,7 @@ def pytest_addoption(
 ) -> None:
     """Add the command-line options and ini keys."""
     # This must run before any conftest.py imports a chandlery module.
-    _keep_compiled(pluginmanager)
+    _disable_assert_rewriting(pluginmanager)
     group = parser.getgroup("chandlery")
     group.addoption(
         "--chandlery-gas",
@@ -300,7 +306,7 @@ def pytest_addoption(
         "or another plugin defines that option",
     )
     config: Any = pluginmanager.get_plugin("pytestconfig")
-    for name, text in SETTINGS.items():
+    for name, text in INI_SETTINGS_HELP.items():
         if not _has_ini_key(config, f"devchain_{name}"):
             parser.addini(
                 f"devchain_{name}", f"{text}. Applies to all dev chains.", default=""
@@ -356,7 +362,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     __tracebackhide__ = True
     test = getattr(item, "function", None)
     settings = getattr(test, HYPOTHESIS_SETTINGS, None)
-    if settings is not None and _uses(item, "_devchains"):
+    if settings is not None and _uses_fixture(item, "_devchains"):
         from hypothesis import HealthCheck
 
         # Import py_ecc now, because importing it raises Python's recursion limit.
@@ -373,7 +379,9 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     yield
 
 
-def _definitions(holder: object) -> Mapping[str, Sequence["pytest.FixtureDef[Any]"]]:
+def _fixture_definitions(
+    holder: object,
+) -> Mapping[str, Sequence["pytest.FixtureDef[Any]"]]:
     """Return a test's fixture definitions by name, with overridden ones first.
 
     pytest has no public API for this.
@@ -382,13 +390,13 @@ def _definitions(holder: object) -> Mapping[str, Sequence["pytest.FixtureDef[Any
     return {} if info is None else info.name2fixturedefs
 
 
-def _uses(test: object, name: str) -> bool:
+def _uses_fixture(test: object, name: str) -> bool:
     """Return whether a test uses this plugin's fixture called `name`.
 
     Another fixture may override that name. The result is then True only if the
     overriding fixture requests the original fixture.
     """
-    for definition in reversed(_definitions(test).get(name, ())):
+    for definition in reversed(_fixture_definitions(test).get(name, ())):
         if definition.func.__module__ == __name__:
             return True
         if name not in definition.argnames:
@@ -398,7 +406,7 @@ def _uses(test: object, name: str) -> bool:
 
 def _has_only_chain_fixtures(item: Any) -> bool:
     """Return whether each function-scoped fixture of a test depends on a dev chain."""
-    definitions = _definitions(item)
+    definitions = _fixture_definitions(item)
 
     def needs_chain(name: str) -> bool:
         needed = {n for each in definitions.get(name, ()) for n in each.argnames}
@@ -422,12 +430,12 @@ def pytest_runtest_makereport(
 
     The frames of web3.py are hidden from its traceback.
     """
-    isolating = item.config.pluginmanager.get_plugin(ISOLATING)
-    chains = isolating.chains if isinstance(isolating, Isolating) else []
+    isolating = item.config.pluginmanager.get_plugin(ISOLATION_PLUGIN_NAME)
+    chains = isolating.chains if isinstance(isolating, IsolationPlugin) else []
     with hidden_frames() if chains and call.excinfo else contextlib.nullcontext():
         report = yield
     if report.failed:
-        for network in item.stash.get(NETWORKS, []):
+        for network in item.stash.get(NETWORKS_KEY, []):
             report.sections.append((network.title, network.describe()))
     if report.failed and call.when == "call":
         for chain in chains:
@@ -446,7 +454,8 @@ def hidden_frames() -> Iterator[None]:
     hidden = [
         vars(module)
         for name, module in list(sys.modules.items())
-        if name.startswith(HIDDEN) and "__tracebackhide__" not in vars(module)
+        if name.startswith(HIDDEN_MODULE_PREFIXES)
+        and "__tracebackhide__" not in vars(module)
     ]
     for names in hidden:
         names["__tracebackhide__"] = True
@@ -459,13 +468,13 @@ def hidden_frames() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def _devchains(pytestconfig: pytest.Config) -> Iterator["ChainCache"]:
-    from chandlery.node.testing.lazy_imports import no_collection
+    from chandlery.node.testing.lazy_imports import gc_paused
 
-    with no_collection():
+    with gc_paused():
         from chandlery.node.testing.chain import ChainCache
 
-    measuring = pytestconfig.pluginmanager.get_plugin(MEASURING)
-    cache = ChainCache(measuring and measuring.follow)
+    measuring = pytestconfig.pluginmanager.get_plugin(MEASURING_PLUGIN_NAME)
+    cache = ChainCache(measuring and measuring.attach)
     yield cache
     cache.close()
 
@@ -477,16 +486,22 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     depend on `devchain_session` once for each distinct combination of settings.
     """
     mark = metafunc.definition.get_closest_marker("devchain")
-    if mark is None or not _uses(metafunc.definition, "devchain_session"):
+    if mark is None or not _uses_fixture(metafunc.definition, "devchain_session"):
         return
     # Use the same dict object for equal settings, because pytest compares fixture
     # parameters by identity when it decides whether to reuse a fixture.
-    known = metafunc.config.stash.setdefault(CHOSEN, {})
-    chosen = known.setdefault(repr(sorted(mark.kwargs.items())), dict(mark.kwargs))
+    chosen_by_test = metafunc.config.stash.setdefault(MARK_SETTINGS_KEY, {})
+    chain_settings = chosen_by_test.setdefault(
+        repr(sorted(mark.kwargs.items())), dict(mark.kwargs)
+    )
     # HIDDEN_PARAM exists only in pytest 8.4 and later.
     hidden = getattr(pytest, "HIDDEN_PARAM", "devchain")
     metafunc.parametrize(
-        "devchain_session", [chosen], indirect=True, scope="session", ids=[hidden]
+        "devchain_session",
+        [chain_settings],
+        indirect=True,
+        scope="session",
+        ids=[hidden],
     )
 
 
@@ -504,7 +519,7 @@ def devchain_session(
     return _devchains.get(**_settings(request.config, marked))
 
 
-SOURCES: pytest.StashKey[Any] = pytest.StashKey()
+SOURCES_KEY: pytest.StashKey[Any] = pytest.StashKey()
 
 
 def _settings(config: pytest.Config, marked: Mapping[str, Any]) -> dict[str, Any]:
@@ -513,37 +528,45 @@ def _settings(config: pytest.Config, marked: Mapping[str, Any]) -> dict[str, Any
     The mark takes precedence. If the mark sets `fork_url`, all fork options in the ini
     file are ignored.
     """
-    found = {**_defaults(config), **marked}
+    merged = {**_defaults(config), **marked}
     if "fork_url" not in marked:
-        replaced = STARTS - marked.keys() if STARTS & marked.keys() else ()
-        return {name: value for name, value in found.items() if name not in replaced}
-    forks = {name for name in found.keys() - marked.keys() if name.startswith("fork_")}
+        replaced = (
+            FORK_POINT_SETTINGS - marked.keys()
+            if FORK_POINT_SETTINGS & marked.keys()
+            else ()
+        )
+        return {name: value for name, value in merged.items() if name not in replaced}
+    forks = {name for name in merged.keys() - marked.keys() if name.startswith("fork_")}
     if marked["fork_url"] is None:
-        forks = {name for name in found if name.startswith("fork_")}
-    return {name: value for name, value in found.items() if name not in forks}
+        forks = {name for name in merged if name.startswith("fork_")}
+    return {name: value for name, value in merged.items() if name not in forks}
 
 
 def _defaults(config: pytest.Config) -> dict[str, Any]:
     """Return the chain settings from the ini file and the command line."""
-    given = {name: str(config.getini(f"devchain_{name}") or "") for name in SETTINGS}
+    ini_values = {
+        name: str(config.getini(f"devchain_{name}") or "") for name in INI_SETTINGS_HELP
+    }
     settings: dict[str, Any] = {
         name: int(text) if text.isdecimal() else BOOLEANS.get(text.lower(), text)
-        for name, text in given.items()
+        for name, text in ini_values.items()
         if text
     }
     url = config.getoption("chandlery_fork_url") or settings.get("fork_url")
     if url:
         settings["fork_url"] = os.path.expandvars(url)
-    if SOURCES not in config.stash:
+    if SOURCES_KEY not in config.stash:
         from chandlery.node.devchain.sources.project import Sources
 
         paths = config.getini("devchain_sources")
-        found = [sorted(glob(str(path), recursive=True)) or [path] for path in paths]
-        named = [Path(path) for each in found for path in each]
-        config.stash[SOURCES] = Sources.read(named)
+        glob_matches = [
+            sorted(glob(str(path), recursive=True)) or [path] for path in paths
+        ]
+        source_paths = [Path(path) for each in glob_matches for path in each]
+        config.stash[SOURCES_KEY] = Sources.read(source_paths)
     # All chains share one Sources object. A contract that any test deploys by name is
     # therefore known to the gas and coverage reports.
-    settings["sources"] = config.stash[SOURCES]
+    settings["sources"] = config.stash[SOURCES_KEY]
     return settings
 
 
@@ -597,8 +620,8 @@ def make_qbft_network(
     setting, and NetworkFailed if a node does not start. All networks are stopped after
     the test.
     """
-    made: list[QbftNetwork] = []
-    shown = request.node.stash.setdefault(NETWORKS, [])
+    networks: list[QbftNetwork] = []
+    stashed = request.node.stash.setdefault(NETWORKS_KEY, [])
 
     def make(
         validators: int = 4, seed: int | None = None, **settings: Any
@@ -608,13 +631,13 @@ def make_qbft_network(
         directory = tmp_path_factory.mktemp("qbft")
         network = QbftNetwork(directory, validators, seed, settings)
         network.sources.add(_defaults(request.config)["sources"].contracts)
-        made.append(network)
-        shown.append(network)
+        networks.append(network)
+        stashed.append(network)
         network.start()
         return network
 
     yield make
-    for network in made:
+    for network in networks:
         network.stop()
 
 
@@ -639,7 +662,7 @@ def qbft_simulation(request: pytest.FixtureRequest) -> "QbftSimulation":
     from chandlery.node.testing.simulated import QbftSimulation
 
     simulation = QbftSimulation(**_qbft_arguments(request))
-    request.node.stash.setdefault(NETWORKS, []).append(simulation)
+    request.node.stash.setdefault(NETWORKS_KEY, []).append(simulation)
     return simulation
 
 
@@ -660,6 +683,6 @@ def __getattr__(name: str) -> object:
     """
     if name != "OPEN":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from chandlery.node.testing.chain import OPEN
+    from chandlery.node.testing.chain import OPEN_CHAINS
 
-    return OPEN
+    return OPEN_CHAINS

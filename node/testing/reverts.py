@@ -6,15 +6,19 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any, TypeAlias
 
-from chandlery.node.devchain.output import ESTIMATE_FAILED, HALTS
-from chandlery.node.devchain.sources.interfaces import SELECTOR_BYTES, Interface, shown
-from chandlery.node.execution.calls import ERROR, PANIC, revert_reason
+from chandlery.node.devchain.output import ESTIMATE_FAILED, HALT_ERROR_PREFIXES
+from chandlery.node.devchain.sources.interfaces import (
+    SELECTOR_BYTES,
+    AbiDecoder,
+    format_value,
+)
+from chandlery.node.execution.calls import ERROR_SELECTOR, PANIC_SELECTOR, revert_reason
 from chandlery.node.testing import abi
 from chandlery.node.testing.comparable import Bytes
 
-REVERTED = 3
+REVERT_ERROR_CODE = 3
 """The JSON-RPC error code for a call that executed REVERT."""
-SYNONYMS = {
+HALT_SYNONYMS = {
     ESTIMATE_FAILED: "out of gas",
     "Out of stack": "stack limit reached",
     "gas uint64 overflow": "out of gas",
@@ -22,15 +26,15 @@ SYNONYMS = {
     "out of gas: write protection": "write protection",
     "precompiled failed": "execution failed",
 }
-"""Maps alternative wordings of EVM failures to the standard wording in HALTS. Gas
-estimates and traces use the alternative wordings.
+"""Maps alternative wordings of EVM failures to the standard wording in
+HALT_ERROR_PREFIXES. Gas estimates and traces use the alternative wordings.
 """
-KIND = re.compile(r"^\S+:\d+ \((?P<kind>[^)]*)\) ")
+FAILURE_KIND_PATTERN = re.compile(r"^\S+:\d+ \((?P<kind>[^)]*)\) ")
 """Extracts the kind of failure from a Vyper error location, which has the form
 "path:line (kind) source text".
 """
-REMARK = re.compile(r"(?:#|//)\s*dev:\s*(?P<text>.*)$")
-PANICS = Interface(
+DEV_COMMENT_PATTERN = re.compile(r"(?:#|//)\s*dev:\s*(?P<text>.*)$")
+PANIC_DECODER = AbiDecoder(
     [
         {
             "type": "error",
@@ -44,20 +48,24 @@ Reason: TypeAlias = str | int | re.Pattern[str]
 """A revert reason, a custom error's name, a panic code or a pattern for the reason."""
 
 
-def halt_of(message: str) -> str:
+def halt_kind(message: str) -> str:
     """Return the kind of EVM failure that an error message reports, such as "out of
-    gas". Return "" if it matches no entry of HALTS.
+    gas". Return "" if it matches no entry of HALT_ERROR_PREFIXES.
     """
-    known = SYNONYMS | {halt: halt for halt in HALTS}
-    return next((halt for at, halt in known.items() if message.startswith(at)), "")
+    halts_by_name = HALT_SYNONYMS | {halt: halt for halt in HALT_ERROR_PREFIXES}
+    return next(
+        (halt for at, halt in halts_by_name.items() if message.startswith(at)), ""
+    )
 
 
-def is_failure(error: Mapping[str, Any]) -> bool:
+def is_execution_failure(error: Mapping[str, Any]) -> bool:
     """Return whether a JSON-RPC error means that a contract ran and failed.
 
     The result is False for a request that the chain rejected.
     """
-    return error.get("code") == REVERTED or bool(halt_of(str(error.get("message"))))
+    return error.get("code") == REVERT_ERROR_CODE or bool(
+        halt_kind(str(error.get("message")))
+    )
 
 
 class DevChainError(Exception):
@@ -97,7 +105,7 @@ class Reverted(DevChainError):
     def __init__(
         self,
         error: Mapping[str, Any],
-        errors: Interface,
+        errors: AbiDecoder,
         line: str | None,
         hints: Sequence[str] = (),
         format_tree: Callable[[], str] = str,
@@ -108,17 +116,22 @@ class Reverted(DevChainError):
         self.is_decoded_by_emitter = False
         self._format_tree, self._signature = format_tree, ""
         self.line, self.hints = line, tuple(hints)
-        halt = halt_of(self.args[0])
+        halt = halt_kind(self.args[0])
         # The source line can explain only a deliberate failure (REVERT or INVALID).
         # Ignore the line for other failures, such as running out of gas.
         source = line or "" if halt in ("", "invalid opcode") else ""
-        kind, remark = KIND.match(source), REMARK.search(source)
-        self._remark = remark["text"].strip() if remark else ""
+        kind, remark = (
+            FAILURE_KIND_PATTERN.match(source),
+            DEV_COMMENT_PATTERN.search(source),
+        )
+        self._dev_comment = remark["text"].strip() if remark else ""
         self.kind = kind["kind"] if kind else ""
-        self.name, self.arguments = "", abi.struct_of((), ())
+        self.name, self.arguments = "", abi.make_struct((), ())
         self._parameters: Sequence[Any] = ()
-        self.reason = halt or self._remark
-        self.decode_with(PANICS if self.output.startswith(PANIC) else errors)
+        self.reason = halt or self._dev_comment
+        self.decode_with(
+            PANIC_DECODER if self.output.startswith(PANIC_SELECTOR) else errors
+        )
         self.reason = revert_reason(self.output) or self.reason
         self._halt = halt
 
@@ -127,7 +140,7 @@ class Reverted(DevChainError):
         """The decoded calls, each with its arguments, result and source line."""
         return self._format_tree()
 
-    def decode_with(self, errors: Interface) -> None:
+    def decode_with(self, errors: AbiDecoder) -> None:
         """Decode the revert data as a custom error, if the ABI `errors` declares it.
 
         On success, this sets `name`, `arguments` and `reason`.
@@ -139,8 +152,8 @@ class Reverted(DevChainError):
             self.arguments = abi.decode(entry.inputs, self.output[SELECTOR_BYTES:])
             self.name, self._parameters = entry.name, entry.inputs
             self._signature = entry.signature
-            known = revert_reason(self.output) or errors.error(self.output)
-            self.reason = known or entry.name
+            decoded = revert_reason(self.output) or errors.error(self.output)
+            self.reason = decoded or entry.name
 
     def __str__(self) -> str:
         text, reason = str(self.args[0]), self.reason
@@ -148,14 +161,14 @@ class Reverted(DevChainError):
             text += "" if reason in text else f": {reason}"
             reason = f"panic {self.arguments[0]:#04x}"
         elif self.output and not reason:
-            reason = f"unknown error {shown(self.output)}"
+            reason = f"unknown error {format_value(self.output)}"
         if reason not in text:
             text = f"{text}: {reason}"
         tree = self.call_tree.splitlines()
         hints = [hint for hint in self.hints if hint not in text]
         return "\n    ".join(filter(None, (text, self.line, *hints, *tree)))
 
-    def is_for(self, reason: Reason, arguments: Sequence[Any]) -> bool:
+    def matches(self, reason: Reason, arguments: Sequence[Any]) -> bool:
         """Return whether this failure matches the arguments of `chain.reverts`.
 
         A string `reason` must equal one of these: the whole revert reason, the custom
@@ -167,15 +180,21 @@ class Reverted(DevChainError):
         if isinstance(reason, re.Pattern):
             is_named = bool(reason.search(self.reason))
         elif reason:
-            said = self._remark if self._halt else self.reason
-            known = (self.reason, self.name, self.kind, said, f"dev: {said}")
-            is_named = reason in known or reason == self._signature
+            message = self._dev_comment if self._halt else self.reason
+            descriptions = (
+                self.reason,
+                self.name,
+                self.kind,
+                message,
+                f"dev: {message}",
+            )
+            is_named = reason in descriptions or reason == self._signature
         else:  # An error that no known ABI declares is a reason too.
-            is_bare = not self.output or self.output.startswith(ERROR)
+            is_bare = not self.output or self.output.startswith(ERROR_SELECTOR)
             is_named = is_bare and not self.reason and not self.name
-        return is_named and (not arguments or self._has(arguments))
+        return is_named and (not arguments or self._has_arguments(arguments))
 
-    def _has(self, arguments: Sequence[Any]) -> bool:
+    def _has_arguments(self, arguments: Sequence[Any]) -> bool:
         if len(arguments) != len(self._parameters):
             return False
         # Encode and decode the expected arguments, so that they have the same form as

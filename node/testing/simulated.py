@@ -10,15 +10,15 @@ import random
 from collections.abc import Iterable
 from dataclasses import replace
 
-from chandlery.node.simulation.machine.keys import NAMES
+from chandlery.node.simulation.machine.keys import HOST_NAMES
 from chandlery.node.simulation.plan import (
-    HEAL_S,
+    HEAL_AT_S,
     Fault,
-    Kind,
+    FaultKind,
     Lie,
     Plan,
     base_plan,
-    plan_of,
+    plan_from_seed,
 )
 from chandlery.node.simulation.run import Outcome, simulate
 
@@ -35,19 +35,19 @@ class QbftSimulation:
     """A simulated network, as the `qbft_simulation` fixture provides it.
 
     Nodes are numbered from 0, and times are in virtual seconds. A fault lasts from
-    `at_s` to `until_s`, with 0 < at_s < until_s <= 16 (HEAL_S). Other times raise
+    `at_s` to `until_s`, with 0 < at_s < until_s <= 16 (HEAL_AT_S). Other times raise
     TypeError, as does a number of validators outside 1 to 21.
     """
 
     def __init__(
         self, validators: int = DEFAULT_VALIDATORS, seed: int | None = None
     ) -> None:
-        if not 1 <= validators < len(NAMES):
-            raise TypeError(f"validators: 1 to {len(NAMES) - 1}, not {validators}")
+        if not 1 <= validators < len(HOST_NAMES):
+            raise TypeError(f"validators: 1 to {len(HOST_NAMES) - 1}, not {validators}")
         self.seed = random.randrange(2**32) if seed is None else seed
         base = base_plan(self.seed, validators)
-        self._is_drawn = False
-        self._drawn = plan_of(self.seed, validators)
+        self._has_seeded_faults = False
+        self._seeded_plan = plan_from_seed(self.seed, validators)
         self.plan: Plan = replace(base, spare="", liars=(), twins=(), faults=())
         self.outcome: Outcome | None = None
 
@@ -60,31 +60,31 @@ class QbftSimulation:
         They replace any faults scheduled so far. Scheduling a timed fault afterwards
         raises TypeError.
         """
-        self.plan, self._is_drawn = self._drawn, True
+        self.plan, self._has_seeded_faults = self._seeded_plan, True
 
     def kill(self, node: int, at_s: float, until_s: float) -> None:
         """Kill a node's process at `at_s`, and restart it at `until_s`."""
-        self._add(Kind.KILL, at_s, until_s, [node])
+        self._add(FaultKind.KILL, at_s, until_s, [node])
 
     def power_cut(self, node: int, at_s: float, until_s: float) -> None:
         """Crash a node like `kill`, but let it lose writes that were not synced."""
-        self._add(Kind.POWER, at_s, until_s, [node])
+        self._add(FaultKind.POWER, at_s, until_s, [node])
 
     def pause(self, node: int, at_s: float, until_s: float) -> None:
         """Pause a node's process from `at_s` to `until_s`."""
-        self._add(Kind.PAUSE, at_s, until_s, [node])
+        self._add(FaultKind.PAUSE, at_s, until_s, [node])
 
     def partition(self, group: Iterable[int], at_s: float, until_s: float) -> None:
         """Cut all links between the nodes in `group` and the other nodes."""
-        self._add(Kind.SPLIT, at_s, until_s, group)
+        self._add(FaultKind.SPLIT, at_s, until_s, group)
 
     def delay(self, seconds: float, at_s: float, until_s: float) -> None:
         """Add a random delay of up to `seconds` to every message."""
-        self._add(Kind.SLOW, at_s, until_s, (), seconds * 1000)
+        self._add(FaultKind.SLOW, at_s, until_s, (), seconds * 1000)
 
     def lose(self, share: float, at_s: float, until_s: float) -> None:
         """Drop each message with the probability `share`, from 0 to 1."""
-        self._add(Kind.LOSS, at_s, until_s, (), share)
+        self._add(FaultKind.LOSS, at_s, until_s, (), share)
 
     def equivocate(self, node: int) -> None:
         """Make a node sign conflicting proposals and votes for the whole run.
@@ -95,23 +95,25 @@ class QbftSimulation:
 
     def lie(self, node: int, *lies: Lie) -> None:
         """Make a node show the given Byzantine behaviours for the whole run."""
-        self.plan = replace(self.plan, liars=(*self.plan.liars, (NAMES[node], lies)))
+        self.plan = replace(
+            self.plan, liars=(*self.plan.liars, (HOST_NAMES[node], lies))
+        )
 
     def _add(
         self,
-        kind: Kind,
+        kind: FaultKind,
         at_s: float,
         until_s: float,
         nodes: Iterable[int],
         value: float = 0.0,
     ) -> None:
-        if self._is_drawn:
+        if self._has_seeded_faults:
             raise TypeError(
                 "faults cannot be added after faults_by_seed, which sets the whole plan"
             )
-        if not 0 < at_s < until_s <= HEAL_S:
-            raise TypeError(f"a fault needs 0 < at_s < until_s <= {HEAL_S:g}")
-        hosts = tuple(NAMES[node] for node in nodes)
+        if not 0 < at_s < until_s <= HEAL_AT_S:
+            raise TypeError(f"a fault needs 0 < at_s < until_s <= {HEAL_AT_S:g}")
+        hosts = tuple(HOST_NAMES[node] for node in nodes)
         added = (*self.plan.faults, Fault(at_s, until_s, kind, hosts, value))
         ordered = tuple(sorted(added, key=lambda fault: fault.at_s))
         self.plan = replace(self.plan, faults=ordered)
@@ -143,7 +145,9 @@ class QbftSimulation:
         if self.outcome is not None:
             lines.append(f"height {self.outcome.height}, log {self.outcome.digest}")
             lines += [f"! {found}" for found in self.outcome.verdict.findings]
-        if self._is_drawn:
-            again = f"chandlery simulate --seed {self.seed} --size {self.plan.size}"
-            lines.append(f"again: {again} --shrink")
+        if self._has_seeded_faults:
+            replay_command = (
+                f"chandlery simulate --seed {self.seed} --size {self.plan.size}"
+            )
+            lines.append(f"again: {replay_command} --shrink")
         return "\n".join(lines)

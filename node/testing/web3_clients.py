@@ -18,7 +18,7 @@ from web3.middleware import SignAndSendRawMiddlewareBuilder, Web3Middleware
 from web3.providers.async_base import AsyncJSONBaseProvider
 from web3.providers.base import JSONBaseProvider
 
-from chandlery.common.endpoints import PAST_PROXIES
+from chandlery.common.endpoints import NO_PROXY_KWARGS
 from chandlery.common.timing import wait_until
 
 if TYPE_CHECKING:
@@ -31,17 +31,17 @@ class InProcessProvider(JSONBaseProvider):
 
     def __init__(self, answer: Callable[[bytes], bytes]) -> None:
         super().__init__()
-        self._answer = answer
+        self._handle_request = answer
 
     def make_request(self, method: Any, params: Any) -> Any:
         """Send one request and return its response."""
-        raw = self._answer(self.encode_rpc_request(method, params))
+        raw = self._handle_request(self.encode_rpc_request(method, params))
         return self.decode_rpc_response(raw)
 
     def make_batch_request(self, requests: list[tuple[Any, Any]]) -> Any:
         """Send a batch and return the responses in request order."""
-        raw = self._answer(self.encode_batch_rpc_request(requests))
-        return _in_order(json.loads(raw))
+        raw = self._handle_request(self.encode_batch_rpc_request(requests))
+        return _sort_by_id(json.loads(raw))
 
 
 class AsyncInProcessProvider(AsyncJSONBaseProvider):
@@ -49,17 +49,17 @@ class AsyncInProcessProvider(AsyncJSONBaseProvider):
 
     def __init__(self, answer: Callable[[bytes], Awaitable[bytes]]) -> None:
         super().__init__()
-        self._answer = answer
+        self._handle_request = answer
 
     async def make_request(self, method: Any, params: Any) -> Any:
         """Send one request and return its response."""
-        raw = await self._answer(self.encode_rpc_request(method, params))
+        raw = await self._handle_request(self.encode_rpc_request(method, params))
         return self.decode_rpc_response(raw)
 
     async def make_batch_request(self, requests: list[tuple[Any, Any]]) -> Any:
         """Send a batch and return the responses in request order."""
-        raw = await self._answer(self.encode_batch_rpc_request(requests))
-        return _in_order(json.loads(raw))
+        raw = await self._handle_request(self.encode_batch_rpc_request(requests))
+        return _sort_by_id(json.loads(raw))
 
 
 class InProcessWeb3(Web3):
@@ -67,22 +67,22 @@ class InProcessWeb3(Web3):
 
     def __init__(self, answer: Callable[[bytes], bytes], sender: bytes) -> None:
         super().__init__(InProcessProvider(answer))
-        self._made_of = answer, sender
+        self._constructor_arguments = answer, sender
         self.eth.default_account = Web3.to_checksum_address(sender)
 
     def __call__(self) -> "InProcessWeb3":
         """Return a new client with its own default account and middleware."""
-        return InProcessWeb3(*self._made_of)
+        return InProcessWeb3(*self._constructor_arguments)
 
 
-def _in_order(answers: Any) -> Any:
+def _sort_by_id(answers: Any) -> Any:
     if isinstance(answers, dict):  # The whole batch was rejected.
         return answers
     return sorted(answers, key=lambda answer: int(answer["id"]))
 
 
-SEND = "eth_sendTransaction"
-GOSSIP_S = 2.0
+SEND_METHOD = "eth_sendTransaction"
+GOSSIP_WAIT_S = 2.0
 """Seconds to wait for a transaction to propagate between nodes.
 
 The wait happens when an account switches to a different node. If the account's previous
@@ -109,7 +109,7 @@ class AccountSigner:
         self._threads = {
             account.address: ThreadPoolExecutor(1, "signer") for account in accounts
         }
-        self._sent: dict[str, tuple[str, int]] = {}
+        self._last_sent: dict[str, tuple[str, int]] = {}
         """Maps each account to a pair: the URL of the node that received the account's
         latest transaction, and the account's next nonce.
         """
@@ -122,11 +122,11 @@ class AccountSigner:
         Add it as the innermost middleware, with `inject(..., layer=0)`.
         """
         submit = self.submitter(url)
-        return lambda client: _Sending(client, submit)
+        return lambda client: _SigningMiddleware(client, submit)
 
     def submitter(self, url: str) -> Submit:
         """Return a function that signs transactions and sends them to `url`."""
-        node = Web3(HTTPProvider(url, PAST_PROXIES))
+        node = Web3(HTTPProvider(url, NO_PROXY_KWARGS))
         build: Any = SignAndSendRawMiddlewareBuilder.build(self._accounts)
         send = partial(self._send, url, node, build(node))
 
@@ -145,28 +145,28 @@ class AccountSigner:
         """Sign and send a transaction on its account's thread; return the response."""
         if "nonce" in fields:
             return node.provider.make_request(
-                *signing.request_processor(SEND, [fields])
+                *signing.request_processor(SEND_METHOD, [fields])
             )
         sender = fields["from"]
         nonce = self._next_nonce(url, node, sender)
-        signed = signing.request_processor(SEND, [{**fields, "nonce": nonce}])
+        signed = signing.request_processor(SEND_METHOD, [{**fields, "nonce": nonce}])
         answer = node.provider.make_request(*signed)
         if "error" not in answer:
-            self._sent[sender] = url, nonce + 1
+            self._last_sent[sender] = url, nonce + 1
         return answer
 
     def _next_nonce(self, url: str, node: Any, sender: str) -> int:
         def count() -> int:
             return int(node.eth.get_transaction_count(sender, "pending"))
 
-        last_url, least = self._sent.get(sender, (url, 0))
+        last_url, min_nonce = self._last_sent.get(sender, (url, 0))
         if last_url != url:
             with contextlib.suppress(TimeoutError):
-                wait_until(lambda: count() >= least, "gossip", GOSSIP_S)
+                wait_until(lambda: count() >= min_nonce, "gossip", GOSSIP_WAIT_S)
         return count()
 
 
-class _Sending(Web3Middleware):
+class _SigningMiddleware(Web3Middleware):
     """Middleware that routes eth_sendTransaction for known accounts to `submit`."""
 
     def __init__(self, client: "Web3 | AsyncWeb3[Any]", submit: Submit) -> None:
@@ -177,7 +177,7 @@ class _Sending(Web3Middleware):
         """Wrap the request function of a synchronous client."""
 
         def request(method: Any, params: Any) -> Any:
-            sent = self._submit(params[0]) if method == SEND else None
+            sent = self._submit(params[0]) if method == SEND_METHOD else None
             return make_request(method, params) if sent is None else sent.result()
 
         return request
@@ -186,7 +186,7 @@ class _Sending(Web3Middleware):
         """Wrap the request function of an asynchronous client."""
 
         async def request(method: Any, params: Any) -> Any:
-            sent = self._submit(params[0]) if method == SEND else None
+            sent = self._submit(params[0]) if method == SEND_METHOD else None
             if sent is None:
                 return await make_request(method, params)
             return await asyncio.wrap_future(sent)

@@ -14,12 +14,16 @@ from collections.abc import Iterable, Mapping
 from typing import Protocol, TypeVar
 
 from chandlery.node.chain.genesis import ConsensusConfig
-from chandlery.node.gossip.records import AddressBook, RecordKind, is_near
+from chandlery.node.gossip.records import AddressBook, RecordKind, is_local_host
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits
-from chandlery.node.transport.handshake import Full
-from chandlery.node.transport.limits import MAX_STRANGERS
-from chandlery.node.transport.rate_limits import BAN_MS, MAX_SCORE, SCORE_RECOVERY_PER_S
+from chandlery.node.transport.handshake import PeerLimitReached
+from chandlery.node.transport.limits import MAX_TRACKED_ADDRESSES
+from chandlery.node.transport.rate_limits import (
+    BAN_DURATION_MS,
+    BAN_SCORE,
+    SCORE_RECOVERY_PER_S,
+)
 from chandlery.node.transport.settings import (
     DialTarget,
     MeshError,
@@ -33,7 +37,7 @@ T = TypeVar("T")
 class PeerAdmission:
     """The allowlist, penalty scores and bans of a node's peers.
 
-    Memory is bounded: scores and bans are each kept for at most MAX_STRANGERS
+    Memory is bounded: scores and bans are each kept for at most MAX_TRACKED_ADDRESSES
     addresses. Entries of validators, validator candidates and allowlisted nodes are
     evicted last.
     """
@@ -50,15 +54,15 @@ class PeerAdmission:
 
     def set_members(self, members: Iterable[Address]) -> None:
         """Set the addresses of the current validators and validator candidates."""
-        listed = list(members)
+        member_list = list(members)
         before = self._members
-        self._members = frozenset(listed)
+        self._members = frozenset(member_list)
         for address in sorted(before - self._members):
             self._removed[address] = None
-        for address in listed:
+        for address in member_list:
             self._removed.pop(address, None)
 
-    def invite(
+    def set_invitations(
         self, observers: Iterable[Address], revoked: Iterable[Address] = ()
     ) -> bool:
         """Set the nodes that the operator has invited to connect, and those whose
@@ -108,7 +112,7 @@ class PeerAdmission:
         is_wanted = self.is_known(address) or address not in self._removed
         return is_wanted and not self.is_revoked(address)
 
-    def ban_left_ms(self, address: Address, at_ms: int) -> int:
+    def ban_remaining_ms(self, address: Address, at_ms: int) -> int:
         """Return the remaining duration of a peer's ban, or 0 if it is not banned."""
         return max(0, self._banned_until_ms.get(address, at_ms) - at_ms)
 
@@ -117,23 +121,25 @@ class PeerAdmission:
         before, since_ms = self._penalties.get(address, (0, at_ms))
         recovered = (at_ms - since_ms) * SCORE_RECOVERY_PER_S // 1_000
         score = max(0, before - recovered) + points
-        if score < MAX_SCORE:
-            self._remember(self._penalties, address, (score, at_ms))
+        if score < BAN_SCORE:
+            self._store_bounded(self._penalties, address, (score, at_ms))
             return False
         self._penalties.pop(address, None)
-        self._remember(self._banned_until_ms, address, at_ms + BAN_MS)
+        self._store_bounded(self._banned_until_ms, address, at_ms + BAN_DURATION_MS)
         return True
 
-    def _remember(self, table: dict[Address, T], address: Address, value: T) -> None:
+    def _store_bounded(
+        self, table: dict[Address, T], address: Address, value: T
+    ) -> None:
         """Store a value for a node's address, and evict the oldest entry if the table
         is too large. Entries of validators, candidates and allowlisted nodes are
         evicted last.
         """
         table.pop(address, None)
         table[address] = value
-        if len(table) > MAX_STRANGERS:
-            strangers = (known for known in table if not self.is_known(known))
-            table.pop(next(strangers, address))
+        if len(table) > MAX_TRACKED_ADDRESSES:
+            unknown_peers = (known for known in table if not self.is_known(known))
+            table.pop(next(unknown_peers, address))
 
 
 MIN_OUTBOUND = 2
@@ -172,36 +178,36 @@ class FollowerSlots:
         block_period_s: float,
     ) -> None:
         """`block_period_s` is the longest expected interval between two blocks."""
-        self._own = own
+        self._own_address = own
         self._settings = settings
         self._admission = admission
-        self._book = book
+        self._address_book = book
         self._links = links
-        self._entering: dict[Address, float] = {}
+        self._reserved_slots: dict[Address, float] = {}
         """Inbound peers that were accepted but may not have finished their handshake,
         with the time of acceptance. They already count toward the connection limits.
         """
-        self._offers: dict[Address, DialTarget] = {}
+        self._suggested_peers: dict[Address, DialTarget] = {}
         """Alternative nodes to dial. A peer at its connection limit suggests such nodes
         when it refuses a connection.
         """
-        self._tried_s: dict[Address, float] = {}
+        self._last_dialled_s: dict[Address, float] = {}
         self._dialling: dict[Address, None] = {}
         self._configured = frozenset(target.address for target in settings.targets)
-        self._stale_s = stale_s(block_period_s)
+        self._stale_after_s = stale_after_s(block_period_s)
         self._height = 0
-        self._news_s: float | None = None
+        self._last_new_block_s: float | None = None
         """The time at which this node last learned of a new block from a peer. Until
         the first such block, it is the time at which this node began dialling.
         """
-        self._alone_s: float | None = None
+        self._isolated_since_s: float | None = None
         """The time since which this node has had no connected peer, or None if it has
         one.
         """
 
     # Inbound connections
 
-    def validate(self, address: Address, is_spare: bool, now_s: float) -> None:
+    def reserve_slot(self, address: Address, is_spare: bool, now_s: float) -> None:
         """Reserve a connection slot for an inbound peer, or raise Full.
 
         `is_spare` means that the peer is a non-validator and is already connected to
@@ -210,140 +216,156 @@ class FollowerSlots:
         """
         admission, settings = self._admission, self._settings
         earliest_s = now_s - limits.HANDSHAKE_TIMEOUT_S
-        self._entering = {a: s for a, s in self._entering.items() if s > earliest_s}
-        self._entering.pop(address, None)
-        dialled = self._dialled()
-        guests = [a for a in {**self._links, **self._entering} if a not in dialled]
-        known = sum(map(admission.is_known, [*guests, *dialled]))
+        self._reserved_slots = {
+            a: s for a, s in self._reserved_slots.items() if s > earliest_s
+        }
+        self._reserved_slots.pop(address, None)
+        dialled = self._outbound_peers()
+        inbound = [
+            a for a in {**self._links, **self._reserved_slots} if a not in dialled
+        ]
+        known_count = sum(map(admission.is_known, [*inbound, *dialled]))
         if admission.is_member(address):
-            is_full = known >= settings.max_peers
+            is_full = known_count >= settings.max_peers
         elif admission.is_known(address):
-            missing = admission.members - {self._own, *self._links}
-            is_full = known >= settings.max_peers - len(missing)
+            missing = admission.members - {self._own_address, *self._links}
+            is_full = known_count >= settings.max_peers - len(missing)
         else:
-            strangers = sum(not admission.is_known(guest) for guest in guests)
-            is_full = strangers >= settings.max_followers // (1 + is_spare)
+            unknown_count = sum(not admission.is_known(guest) for guest in inbound)
+            is_full = unknown_count >= settings.max_followers // (1 + is_spare)
         if is_full:
-            raise Full(f"full: {len(self._links)} peers", self._others(address))
-        self._entering[address] = now_s
+            raise PeerLimitReached(
+                f"full: {len(self._links)} peers", self._alternative_peers(address)
+            )
+        self._reserved_slots[address] = now_s
 
-    def _others(self, address: Address) -> tuple[str, ...]:
+    def _alternative_peers(self, address: Address) -> tuple[str, ...]:
         """Return other non-validator nodes that a refused peer can dial instead, each
         as "0xADDRESS@HOST:PORT". Nodes that have dialled this node come first.
         """
-        others = [other for other in self._servers() if other != address]
+        others = [other for other in self._listening_followers() if other != address]
         random.shuffle(others)
-        below = {other for other, link in self._links.items() if link.inbound}
-        others.sort(key=lambda other: other not in below)
-        chosen = map(self._target, others[: limits.MAX_OFFERS])
-        return tuple(f"0x{place.address.hex()}@{place.endpoint}" for place in chosen)
+        inbound_peers = {other for other, link in self._links.items() if link.inbound}
+        others.sort(key=lambda other: other not in inbound_peers)
+        offered = map(self._dial_target, others[: limits.MAX_SUGGESTED_PEERS])
+        return tuple(f"0x{place.address.hex()}@{place.endpoint}" for place in offered)
 
     # Outbound connections
 
     @property
-    def follows(self) -> bool:
+    def is_follower(self) -> bool:
         """Whether this node is neither validator nor candidate."""
-        return not self._is_member(self._own)
+        return not self._is_member(self._own_address)
 
     @property
-    def has_source(self) -> bool:
+    def has_upstream(self) -> bool:
         """Whether this node is a non-validator that has an outbound connection."""
-        return self.follows and bool(self._dialled())
+        return self.is_follower and bool(self._outbound_peers())
 
-    def use_settings(self, consensus: ConsensusConfig) -> None:
+    def apply_settings(self, consensus: ConsensusConfig) -> None:
         """Update how long this node waits for a new block before it treats its peers as
         out of date.
 
         The time depends on the chain's empty block period, and validators can change
         that period by vote.
         """
-        self._stale_s = stale_s(consensus.empty_block_period_ms / 1000)
+        self._stale_after_s = stale_after_s(consensus.empty_block_period_ms / 1000)
 
     def on_height(self, height: int, now_s: float) -> None:
         """Record the height that a peer has reported."""
         if height > self._height:
-            self._height, self._news_s = height, now_s
+            self._height, self._last_new_block_s = height, now_s
 
-    def on_offers(self, asked: DialTarget, lines: list[str]) -> None:
+    def on_suggested_peers(self, asked: DialTarget, lines: list[str]) -> None:
         """Record alternative nodes to dial.
 
         The peer `asked` refused this node's connection because it had no free slot.
         `lines` lists the nodes that the peer suggested instead.
         """
-        for line in lines[: limits.MAX_OFFERS]:
+        for line in lines[: limits.MAX_SUGGESTED_PEERS]:
             with contextlib.suppress(MeshError):
                 offer = parse_peer(line)
-                if is_near(asked.host) or not is_near(offer.host):
-                    self._offers.pop(offer.address, None)
-                    self._offers[offer.address] = offer
-        while len(self._offers) > limits.MAX_KEPT_OFFERS:
-            del self._offers[next(iter(self._offers))]
+                if is_local_host(asked.host) or not is_local_host(offer.host):
+                    self._suggested_peers.pop(offer.address, None)
+                    self._suggested_peers[offer.address] = offer
+        while len(self._suggested_peers) > limits.MAX_STORED_SUGGESTIONS:
+            del self._suggested_peers[next(iter(self._suggested_peers))]
 
-    def spares(self, address: Address, now_s: float) -> bool:
+    def is_dial_unneeded(self, address: Address, now_s: float) -> bool:
         """Return whether this node currently has no need to dial the peer."""
         is_member = self._is_member(address)
         if address not in self._configured:
-            return self.follows or not is_member
-        if not (self.follows and is_member):
+            return self.is_follower or not is_member
+        if not (self.is_follower and is_member):
             return False
-        if self._news_s is None:
-            self._news_s = now_s
-        age_s = now_s - self._news_s
-        if self._height == 0 and age_s < limits.PREFER_S:
+        if self._last_new_block_s is None:
+            self._last_new_block_s = now_s
+        age_s = now_s - self._last_new_block_s
+        if self._height == 0 and age_s < limits.PREFER_FOLLOWERS_S:
             # Just after startup, a non-validator prefers to dial other non-validators.
             # Skip this validator while any non-validator is left to try.
-            return bool(self._dialable(self._servers()))
-        served = [a for a in self._dialled() if not self._is_member(a)]
-        return len(served) >= MIN_OUTBOUND and age_s < self._stale_s
+            return bool(self._dialable_addresses(self._listening_followers()))
+        served = [a for a in self._outbound_peers() if not self._is_member(a)]
+        return len(served) >= MIN_OUTBOUND and age_s < self._stale_after_s
 
-    def next_server(self, now_s: float) -> DialTarget | None:
+    def next_extra_target(self, now_s: float) -> DialTarget | None:
         """Return an extra node to dial, beyond the configured peers. Only
         non-validators dial extra nodes. Return None if no extra node is needed or
         known.
 
         The returned node counts as an outbound connection until the caller passes it to
-        `on_ended`.
+        `on_dial_ended`.
         """
         dialling = sum(address not in self._links for address in self._dialling)
-        if not self.follows or len(self._dialled()) + dialling >= MIN_OUTBOUND:
+        if (
+            not self.is_follower
+            or len(self._outbound_peers()) + dialling >= MIN_OUTBOUND
+        ):
             return None
-        rested_s = now_s - limits.BACKOFF_FULL_S
-        self._tried_s = {a: s for a, s in self._tried_s.items() if s > rested_s}
-        able = self._dialable(self._offers) or self._dialable(self._servers())
-        if not able and self._is_isolated(now_s):
-            able = self._dialable(
+        backoff_cutoff_s = now_s - limits.BACKOFF_PEER_FULL_S
+        self._last_dialled_s = {
+            a: s for a, s in self._last_dialled_s.items() if s > backoff_cutoff_s
+        }
+        candidates = self._dialable_addresses(
+            self._suggested_peers
+        ) or self._dialable_addresses(self._listening_followers())
+        if not candidates and self._is_isolated(now_s):
+            candidates = self._dialable_addresses(
                 a for a in self._admission.members if self._has_endpoint(a)
             )
-        if not able:
+        if not candidates:
             return None
-        address = random.choice(able)
-        self._tried_s[address] = now_s
+        address = random.choice(candidates)
+        self._last_dialled_s[address] = now_s
         self._dialling[address] = None
-        return self._offers.pop(address, None) or self._target(address)
+        return self._suggested_peers.pop(address, None) or self._dial_target(address)
 
-    def _dialable(self, addresses: Iterable[Address]) -> list[Address]:
+    def _dialable_addresses(self, addresses: Iterable[Address]) -> list[Address]:
         """Filter `addresses` down to the nodes that can be dialled now. Skip those that
         are connected, were dialled recently, or had their invitation revoked.
         """
-        busy = {**self._links, **self._tried_s, self._own: None}
+        busy = {**self._links, **self._last_dialled_s, self._own_address: None}
         is_revoked = self._admission.is_revoked
         return [at for at in addresses if at not in busy and not is_revoked(at)]
 
-    def on_ended(self, target: DialTarget) -> None:
+    def on_dial_ended(self, target: DialTarget) -> None:
         """Record that dialling the target failed, or that its connection has ended."""
         self._dialling.pop(target.address, None)
 
     def _is_isolated(self, now_s: float) -> bool:
         if self._links:
-            self._alone_s = None
-        elif self._alone_s is None:
-            self._alone_s = now_s
-        return self._alone_s is not None and now_s - self._alone_s > limits.ISOLATED_S
+            self._isolated_since_s = None
+        elif self._isolated_since_s is None:
+            self._isolated_since_s = now_s
+        return (
+            self._isolated_since_s is not None
+            and now_s - self._isolated_since_s > limits.ISOLATED_AFTER_S
+        )
 
-    def _dialled(self) -> list[Address]:
+    def _outbound_peers(self) -> list[Address]:
         return [address for address, link in self._links.items() if not link.inbound]
 
-    def _servers(self) -> list[Address]:
+    def _listening_followers(self) -> list[Address]:
         """Return the other non-validator nodes that have announced an endpoint for
         incoming connections.
         """
@@ -351,34 +373,36 @@ class FollowerSlots:
             # This network admits non-validators only by invitation, so other
             # non-validators would refuse this node.
             return []
-        known = self._book.all(time.time_ns() // 1_000_000)
-        others = [r.address for r in known if r.location and r.kind is RecordKind.PEERS]
-        return [a for a in others if not self._is_member(a) and a != self._own]
+        records = self._address_book.all(time.time_ns() // 1_000_000)
+        others = [
+            r.address for r in records if r.location and r.kind is RecordKind.PEERS
+        ]
+        return [a for a in others if not self._is_member(a) and a != self._own_address]
 
     def _has_endpoint(self, address: Address) -> bool:
-        record = self._book.get(address, RecordKind.PEERS)
+        record = self._address_book.get(address, RecordKind.PEERS)
         return bool(record and record.location)
 
-    def _target(self, address: Address) -> DialTarget:
-        return endpoints_of(self._book, DialTarget(address, "", 0))[0]
+    def _dial_target(self, address: Address) -> DialTarget:
+        return peer_endpoints(self._address_book, DialTarget(address, "", 0))[0]
 
     def _is_member(self, address: Address) -> bool:
         return self._admission.is_member(address)
 
 
-def stale_s(block_period_s: float) -> float:
+def stale_after_s(block_period_s: float) -> float:
     """Return how many seconds a non-validator waits for a new block before it treats
     its peers as out of date.
 
     `block_period_s` is the longest expected interval between two blocks.
     """
-    return max(limits.STALE_S, 3 * block_period_s)
+    return max(limits.STALE_PEERS_AFTER_S, 3 * block_period_s)
 
 
-def endpoints_of(book: AddressBook, target: DialTarget) -> list[DialTarget]:
+def peer_endpoints(book: AddressBook, target: DialTarget) -> list[DialTarget]:
     """Return a peer's endpoints: the configured one, then those it has announced."""
     record = book.get(target.address, RecordKind.PEERS)
-    said = record.endpoints if record else ()
-    lines = [f"0x{target.address.hex()}@{endpoint}" for endpoint in said]
-    found = [target] if target.port else []
-    return list(dict.fromkeys([*found, *map(parse_peer, lines)]))
+    advertised = record.endpoints if record else ()
+    lines = [f"0x{target.address.hex()}@{endpoint}" for endpoint in advertised]
+    endpoints = [target] if target.port else []
+    return list(dict.fromkeys([*endpoints, *map(parse_peer, lines)]))

@@ -19,8 +19,8 @@ from cryptography.x509.oid import NameOID
 
 CERTIFICATE_FILE = "cert.pem"
 KEY_FILE = "key.pem"
-LIFETIME = timedelta(days=36_500)
-GROUP = "prime256v1"
+CERTIFICATE_LIFETIME = timedelta(days=36_500)
+KEY_EXCHANGE_GROUP = "prime256v1"
 """The only key exchange group offered; every TLS 1.3 implementation supports it (RFC
 8446, 9.1). Otherwise a client could choose P-384, which makes a handshake six times as
 expensive.
@@ -65,7 +65,7 @@ def create_certificate(directory: Path) -> None:
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - timedelta(days=1))
-        .not_valid_after(now + LIFETIME)
+        .not_valid_after(now + CERTIFICATE_LIFETIME)
         .sign(key, hashes.SHA256())
     )
     secret = key.private_bytes(
@@ -80,13 +80,13 @@ def create_certificate(directory: Path) -> None:
     path.write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
 
 
-def fingerprint_of(directory: Path) -> bytes:
+def certificate_fingerprint(directory: Path) -> bytes:
     """Return the SHA-256 hash of the DER certificate. Raises TlsCertificateError."""
     try:
         pem = (directory / CERTIFICATE_FILE).read_text("ascii")
         return hashlib.sha256(ssl.PEM_cert_to_DER_cert(pem)).digest()
     except (OSError, ValueError) as error:
-        raise TlsCertificateError(_advice(directory, error)) from error
+        raise TlsCertificateError(_unreadable_message(directory, error)) from error
 
 
 def server_context(directory: Path) -> ssl.SSLContext:
@@ -102,12 +102,12 @@ def server_context(directory: Path) -> ssl.SSLContext:
             )
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.set_ecdh_curve(GROUP)
+        context.set_ecdh_curve(KEY_EXCHANGE_GROUP)
         context.load_cert_chain(directory / CERTIFICATE_FILE, key_file)
         # TLS sessions are never resumed, so do not issue session tickets.
         context.num_tickets = 0
     except (OSError, ValueError) as error:
-        raise TlsCertificateError(_advice(directory, error)) from error
+        raise TlsCertificateError(_unreadable_message(directory, error)) from error
     return context
 
 
@@ -117,13 +117,13 @@ def client_context() -> ssl.SSLContext:
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.set_ecdh_curve(GROUP)
+    context.set_ecdh_curve(KEY_EXCHANGE_GROUP)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     return context
 
 
-def _advice(directory: Path, error: Exception) -> str:
+def _unreadable_message(directory: Path, error: Exception) -> str:
     return (
         f"the TLS certificate in {directory} cannot be read ({error}): "
         "restore it, or remove the directory's files and run `chandlery init` again"

@@ -24,35 +24,35 @@ from chandlery.node.transport import limits
 from chandlery.node.transport.admission import MIN_OUTBOUND, FollowerSlots
 from chandlery.node.transport.certificates import client_context
 from chandlery.node.transport.handshake import (
-    AGENT,
+    ALTERNATIVE_PEERS_HEADER,
     NONCE_BYTES,
-    OTHERS,
-    SPARE,
+    SPARE_CONNECTION_TOKEN,
+    USER_AGENT,
     ChainIdentity,
     ClientProof,
-    Full,
     HandshakeRefused,
     Hello,
+    PeerLimitReached,
+    answer_challenge,
     decode_challenge,
-    prove,
-    wire_version_of,
+    parse_wire_version,
 )
-from chandlery.node.transport.link import CertificateMismatch, Link
+from chandlery.node.transport.link import CertificateMismatch, WebSocketLink
 from chandlery.node.transport.peer import Peer
 from chandlery.node.transport.settings import DialTarget, MeshSettings
 
 
-class DialGate(Protocol):
+class DialerCallbacks(Protocol):
     """The methods of the connection manager (`Mesh`) that the dialer uses."""
 
     slots: FollowerSlots
     settings: MeshSettings
 
-    async def wait_wanted(self, address: Address) -> None:
+    async def wait_until_dialable(self, address: Address) -> None:
         """Wait until the peer may be dialled and is not already connected."""
         ...
 
-    async def next_server(self) -> DialTarget:
+    async def next_extra_target(self) -> DialTarget:
         """Wait until this node needs an extra outbound connection, and return the node
         to dial. Only non-validators dial nodes beyond their configured peers in this
         way.
@@ -63,7 +63,7 @@ class DialGate(Protocol):
         """Return the peer's known endpoints, in the order in which to try them."""
         ...
 
-    def on_full(self, target: DialTarget, others: list[str]) -> None:
+    def on_peer_full(self, target: DialTarget, others: list[str]) -> None:
         """Handle a refusal by a peer that has reached its connection limit. `others`
         lists the nodes that the peer suggests dialling instead.
         """
@@ -84,13 +84,13 @@ class Dialer:
         identity: ChainIdentity,
         signer: Signer,
         verifier: Verifier,
-        gate: DialGate,
+        gate: DialerCallbacks,
         run_peer: Callable[[Peer], Awaitable[None]],
     ) -> None:
         self._identity = identity
         self._signer = signer
         self._verifier = verifier
-        self._gate = gate
+        self._mesh = gate
         self._run_peer = run_peer
         self._context = client_context() if identity.tls else None
         self._random = random.Random(os.urandom(8))
@@ -99,14 +99,18 @@ class Dialer:
     def start(self, targets: tuple[DialTarget, ...]) -> None:
         """Start dialling the targets."""
         for target in targets:
-            self.aim(target)
+            self.add_target(target)
         for number in range(MIN_OUTBOUND):
-            self._tasks[number] = asyncio.ensure_future(self._follow())
+            self._tasks[number] = asyncio.ensure_future(
+                self._maintain_extra_connection()
+            )
 
-    def aim(self, target: DialTarget) -> None:
+    def add_target(self, target: DialTarget) -> None:
         """Start maintaining a connection to this peer, unless a task already does."""
         if target.address not in self._tasks:
-            self._tasks[target.address] = asyncio.ensure_future(self._keep(target))
+            self._tasks[target.address] = asyncio.ensure_future(
+                self._maintain_connection(target)
+            )
 
     async def stop(self) -> None:
         """Stop dialling; existing connections are closed."""
@@ -114,33 +118,33 @@ class Dialer:
             task.cancel()
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
-    async def _keep(self, target: DialTarget) -> None:
-        backoff_s = limits.BACKOFF_FIRST_S
+    async def _maintain_connection(self, target: DialTarget) -> None:
+        backoff_s = limits.INITIAL_BACKOFF_S
         while True:
-            await self._gate.wait_wanted(target.address)
+            await self._mesh.wait_until_dialable(target.address)
             if self._signer.address > target.address:
-                await asyncio.sleep(limits.YIELD_DIAL_S)
-                await self._gate.wait_wanted(target.address)
+                await asyncio.sleep(limits.DIAL_TIE_BREAK_DELAY_S)
+                await self._mesh.wait_until_dialable(target.address)
             rest_s = await self._dial(target)
             if rest_s is None:
                 backoff_s = min(backoff_s * 2, limits.BACKOFF_CAP_S)
             elif not rest_s:
-                backoff_s = limits.BACKOFF_FIRST_S
-            await self._pause(rest_s or backoff_s)
+                backoff_s = limits.INITIAL_BACKOFF_S
+            await self._sleep_with_jitter(rest_s or backoff_s)
 
-    async def _follow(self) -> None:
+    async def _maintain_extra_connection(self) -> None:
         """Maintain one extra outbound connection, beyond the configured peers. Only a
         non-validator needs such a connection.
         """
         while True:
-            target = await self._gate.next_server()
+            target = await self._mesh.next_extra_target()
             try:
                 await self._dial(target)
             finally:
-                self._gate.slots.on_ended(target)
-            await self._pause(limits.BACKOFF_FIRST_S)
+                self._mesh.slots.on_dial_ended(target)
+            await self._sleep_with_jitter(limits.INITIAL_BACKOFF_S)
 
-    async def _pause(self, wait_s: float) -> None:
+    async def _sleep_with_jitter(self, wait_s: float) -> None:
         await asyncio.sleep(wait_s * self._random.uniform(0.5, 1.0))
 
     async def _dial(self, target: DialTarget) -> float | None:
@@ -149,44 +153,46 @@ class Dialer:
         Return the seconds to wait before redialling: 0 after a successful connection,
         or None if the peer was unreachable and the usual backoff applies.
         """
-        rests_s: list[float | None] = []
-        for place in self._gate.endpoints(target):
+        backoffs_s: list[float | None] = []
+        for endpoint in self._mesh.endpoints(target):
             try:
-                await self._connect(place)
+                await self._connect(endpoint)
                 return 0.0
-            except Full as refusal:
-                self._gate.on_full(place, list(refusal.others))
-                return limits.BACKOFF_FULL_S
+            except PeerLimitReached as refusal:
+                self._mesh.on_peer_full(endpoint, list(refusal.others))
+                return limits.BACKOFF_PEER_FULL_S
             except HandshakeRefused as refusal:
                 if not refusal.is_permanent:
                     # The refusal is temporary, for example because the peer has already
                     # connected to this node.
                     return None
-                self._gate.on_dial_failed(place, str(refusal), "refused there")
-                rests_s.append(limits.BACKOFF_REFUSED_S)
+                self._mesh.on_dial_failed(endpoint, str(refusal), "refused there")
+                backoffs_s.append(limits.BACKOFF_REFUSED_S)
             except (OSError, aiohttp.ClientError, TimeoutError) as error:
-                reason = _explain(error)
-                self._gate.on_dial_failed(place, reason, reason)
-                rests_s.append(None)
-        return None if None in rests_s or not rests_s else limits.BACKOFF_REFUSED_S
+                reason = _describe_error(error)
+                self._mesh.on_dial_failed(endpoint, reason, reason)
+                backoffs_s.append(None)
+        return (
+            None if None in backoffs_s or not backoffs_s else limits.BACKOFF_REFUSED_S
+        )
 
     async def _connect(self, target: DialTarget) -> None:
         """Dial, authenticate, and serve the connection until it ends."""
         proof, fingerprint = await self._authenticate(target)
-        agent = self._gate.settings.agent or AGENT
-        if self._gate.slots.has_source:
-            agent = f"{agent} {SPARE}"
-        headers = {"Authorization": proof.header(), "User-Agent": agent}
+        agent = self._mesh.settings.agent or USER_AGENT
+        if self._mesh.slots.has_upstream:
+            agent = f"{agent} {SPARE_CONNECTION_TOKEN}"
+        headers = {"Authorization": proof.authorization_header(), "User-Agent": agent}
         async with asyncio.timeout(limits.HANDSHAKE_TIMEOUT_S):
-            link, response = await Link.dial(
+            link, response = await WebSocketLink.dial(
                 target, self._context, fingerprint, headers
             )
         if response.status_code != 101:
             text = f"the upgrade was refused with status {response.status_code}"
-            if others := response.headers.get_all(OTHERS):
-                raise Full(text, tuple(others[0].split()))
+            if others := response.headers.get_all(ALTERNATIVE_PEERS_HEADER):
+                raise PeerLimitReached(text, tuple(others[0].split()))
             raise HandshakeRefused(text, response.status_code != 409)
-        wire_version = wire_version_of(" ".join(response.headers.get_all("Server")))
+        wire_version = parse_wire_version(" ".join(response.headers.get_all("Server")))
         await self._run_peer(
             Peer(target.address, target.endpoint, False, link, wire_version)
         )
@@ -201,7 +207,7 @@ class Dialer:
         hello = Hello(self._identity, self._signer.address, os.urandom(NONCE_BYTES))
         async with (
             asyncio.timeout(limits.HANDSHAKE_TIMEOUT_S),
-            _session() as session,
+            _client_session() as session,
             session.post(
                 f"{scheme}://{target.endpoint}/hello",
                 data=hello.encode(),
@@ -214,25 +220,27 @@ class Dialer:
                 reason = body[: limits.MAX_REFUSAL_BYTES].decode("utf-8", "replace")
                 raise HandshakeRefused(reason, response.status != 409)
         challenge = decode_challenge(body)
-        proof = prove(hello, challenge, target.address, self._signer, self._verifier)
+        proof = answer_challenge(
+            hello, challenge, target.address, self._signer, self._verifier
+        )
         return proof, challenge.fingerprint
 
 
-def _session() -> aiohttp.ClientSession:
+def _client_session() -> aiohttp.ClientSession:
     connector = aiohttp.TCPConnector(force_close=True)
     return aiohttp.ClientSession(connector=connector, auto_decompress=False)
 
 
-async def _read_at_most(stream: aiohttp.StreamReader, most: int) -> bytes:
+async def _read_at_most(stream: aiohttp.StreamReader, max_bytes: int) -> bytes:
     body = b""
-    while chunk := await stream.read(most + 1 - len(body)):
+    while chunk := await stream.read(max_bytes + 1 - len(body)):
         body += chunk
-        if len(body) > most:
-            raise HandshakeRefused(f"an answer of more than {most} bytes")
+        if len(body) > max_bytes:
+            raise HandshakeRefused(f"an answer of more than {max_bytes} bytes")
     return body
 
 
-def _explain(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     if isinstance(error, CertificateMismatch):
         return "another certificate than the one its node key signed"
     if isinstance(error, aiohttp.ClientSSLError):

@@ -41,14 +41,14 @@ from chandlery.node.consensus.messages import (
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.gossip.gossip import MAX_REQUEST_HASHES
 from chandlery.node.gossip.messages import (
-    MAX_BARE_BYTES,
     MAX_BATCH_TRANSACTIONS,
-    MAX_BLOCKS_PER_ANSWER,
+    MAX_BLOCKS_PER_RESPONSE,
     MAX_OBSERVED_SIGNATURES,
     MAX_RECORDS,
+    MAX_STRIPPED_MESSAGE_BYTES,
     MAX_WAIT_MS,
-    OLDEST_BLOCK_SINCE,
-    RECORDS_SINCE,
+    OLDEST_BLOCK_WIRE_VERSION,
+    RECORDS_WIRE_VERSION,
     BlockByDigest,
     Blocks,
     CollectedSignatures,
@@ -68,8 +68,8 @@ from chandlery.node.gossip.messages import (
 from chandlery.node.gossip.records import (
     MAX_IP_BYTES,
     MAX_RECORD_BYTES,
+    decode_ip,
     decode_record,
-    read_ip,
 )
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.transport import limits, rate_limits
@@ -79,13 +79,13 @@ from chandlery.node.transport.limits import (
     MAX_ITEM_BYTES,
 )
 from chandlery.node.transport.rate_limits import (
-    COLLECTION_COST,
-    ITEMS_PER_COST,
+    COLLECT_SIGNATURES_COST,
+    ITEMS_PER_TOKEN,
     REQUEST_COST,
 )
 
 MAX_NUMBER = 2**63 - 1
-READ_BYTES = 65_536
+READ_CHUNK_BYTES = 65_536
 """Chunk size in which the decoder copies a long message, so that a malformed one is
 rejected without being copied in full.
 """
@@ -95,7 +95,7 @@ class FrameError(ValueError):
     """The bytes are not valid frames. The message gives the reason."""
 
 
-class Reader:
+class MsgpackReader:
     """A strict msgpack reader. Each method reads one field of an expected type, and
     raises FrameError if the input holds anything else.
     """
@@ -104,10 +104,10 @@ class Reader:
         if len(data) > max_bytes:
             raise FrameError(f"longer than {max_bytes} bytes")
         self._size = len(data)
-        is_long = len(data) > READ_BYTES
+        is_long = len(data) > READ_CHUNK_BYTES
         self._unpacker = msgpack.Unpacker(
             BytesIO(data) if is_long else None,
-            read_size=min(READ_BYTES, max_bytes),
+            read_size=min(READ_CHUNK_BYTES, max_bytes),
             max_buffer_size=max_bytes,
             max_bin_len=max_bytes,
             max_str_len=0,
@@ -119,54 +119,54 @@ class Reader:
             self._unpacker.feed(data)
 
     @property
-    def at(self) -> int:
+    def offset(self) -> int:
         """The number of bytes read so far."""
         return int(self._unpacker.tell())
 
     @property
     def is_done(self) -> bool:
         """Whether all input has been read."""
-        return self.at == self._size
+        return self.offset == self._size
 
-    def count(self, most: int) -> int:
+    def read_array_length(self, most: int) -> int:
         """Read the header of an array of at most `most` items and return its length."""
         try:
-            found = self._unpacker.read_array_header()
+            length = self._unpacker.read_array_header()
         except (ValueError, msgpack.UnpackException) as error:
             raise FrameError("expected an array") from error
-        if found > most:
-            raise FrameError(f"an array of {found}, at most {most} are allowed")
-        return int(found)
+        if length > most:
+            raise FrameError(f"an array of {length}, at most {most} are allowed")
+        return int(length)
 
-    def exactly(self, count: int) -> None:
+    def expect_array(self, count: int) -> None:
         """Read the header of an array of exactly `count` items."""
-        if self.count(count) != count:
+        if self.read_array_length(count) != count:
             raise FrameError(f"expected an array of {count}")
 
-    def number(self, most: int = MAX_NUMBER) -> int:
+    def read_int(self, most: int = MAX_NUMBER) -> int:
         """Read an integer between 0 and `most`."""
-        value = self._next()
+        value = self._read_next()
         if type(value) is not int or not 0 <= value <= most:
             raise FrameError(f"expected a number from 0 to {most}")
         return value
 
-    def binary(self, most: int) -> bytes:
+    def read_bytes(self, most: int) -> bytes:
         """Read a byte string of at most `most` bytes."""
-        value = self._next()
+        value = self._read_next()
         if type(value) is not bytes or len(value) > most:
             raise FrameError(f"expected at most {most} bytes")
         return value
 
-    def fixed(self, length: int) -> bytes:
+    def read_fixed_bytes(self, length: int) -> bytes:
         """Read a byte string of exactly `length` bytes."""
-        value = self.binary(length)
+        value = self.read_bytes(length)
         if len(value) != length:
             raise FrameError(f"expected {length} bytes, got {len(value)}")
         return value
 
-    def binaries(self, count: int, most: int) -> tuple[bytes, ...]:
+    def read_bytes_array(self, count: int, most: int) -> tuple[bytes, ...]:
         """Read an array of at most `count` byte strings of up to `most` bytes."""
-        count = self.count(count)
+        count = self.read_array_length(count)
         try:
             values = tuple(islice(self._unpacker, count))
         except (ValueError, msgpack.UnpackException) as error:
@@ -177,7 +177,7 @@ class Reader:
             raise FrameError(f"expected at most {most} bytes")
         return values
 
-    def _next(self) -> Any:
+    def _read_next(self) -> Any:
         try:
             return self._unpacker.unpack()
         except (ValueError, msgpack.UnpackException) as error:
@@ -205,12 +205,12 @@ class FrameKind(IntEnum):
     OLDEST_BLOCK = 15
 
 
-SINCE: dict[type, int] = {
+MIN_WIRE_VERSIONS: dict[type, int] = {
     Unlinked: 3,
     CollectSignatures: 3,
     CollectedSignatures: 3,
-    NodeRecords: RECORDS_SINCE,
-    OldestBlock: OLDEST_BLOCK_SINCE,
+    NodeRecords: RECORDS_WIRE_VERSION,
+    OldestBlock: OLDEST_BLOCK_WIRE_VERSION,
 }
 """For each message type that older releases lack, the peer protocol version that
 introduced it.
@@ -223,7 +223,7 @@ class FramePriority(IntEnum):
     NORMAL = 0
     DROPPABLE = 1
     """The priority of transaction batches. They are delayed when the peer's send queue
-    grows, and dropped when it exceeds DROP_BYTES.
+    grows, and dropped when it exceeds GOSSIP_DROP_QUEUE_BYTES.
     """
     BULK = 2
     """The priority of responses that contain whole blocks. They are sent after frames
@@ -231,7 +231,7 @@ class FramePriority(IntEnum):
     """
 
 
-LANES: dict[type, FramePriority] = {
+FRAME_PRIORITIES: dict[type, FramePriority] = {
     TransactionBatch: FramePriority.DROPPABLE,
     Blocks: FramePriority.BULK,
     BlockByDigest: FramePriority.BULK,
@@ -239,7 +239,7 @@ LANES: dict[type, FramePriority] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Received:
+class ReceivedFrame:
     """A decoded message and the size of its frame in bytes."""
 
     message: WireMessage | None
@@ -253,7 +253,7 @@ class Received:
 
 def encode(message: WireMessage) -> bytes:
     """Encode a message as one frame. Raises FrameError if the frame is too large."""
-    frame: bytes = msgpack.packb(_fields(message))
+    frame: bytes = msgpack.packb(_message_fields(message))
     if len(frame) > MAX_FRAME_BYTES:
         raise FrameError(f"a frame of {len(frame)} bytes: at most {MAX_FRAME_BYTES}")
     return frame
@@ -265,21 +265,21 @@ rate limit tokens, or raises MessageInvalid.
 """
 
 
-def pass_over(raw: bytes) -> tuple[None, int]:
+def skip_consensus(raw: bytes) -> tuple[None, int]:
     """Skip a consensus message without decoding it, because the sending peer is not a
     validator.
 
     Return None in place of the message, together with the message's estimated cost in
     rate limit tokens.
     """
-    return None, rate_limits.VOTE_COST + len(raw) // (32 * ITEMS_PER_COST)
+    return None, rate_limits.VOTE_COST + len(raw) // (32 * ITEMS_PER_TOKEN)
 
 
-VOTE = b"\x92\x00\xc4"
+VOTE_FRAME_PREFIX = b"\x92\x00\xc4"
 """The first bytes of a frame that holds a consensus message of under 256 bytes, such as
 a vote. The next byte is the message's length.
 """
-STATUS = b"\x95\x04"
+STATUS_FRAME_PREFIX = b"\x95\x04"
 """The first bytes of a frame that holds a Status message."""
 MAX_STATUS_BYTES = 55
 """Maximum size of a status frame, which holds two integers of up to 9 bytes and a
@@ -287,44 +287,44 @@ length-prefixed 32-byte hash.
 """
 
 
-def decode(data: bytes, consensus: ConsensusDecoder) -> Iterator[Received]:
+def decode(data: bytes, consensus: ConsensusDecoder) -> Iterator[ReceivedFrame]:
     """Yield the frames of one WebSocket message lazily, so that the caller can pause
     for rate limiting. Raises FrameError at the first invalid frame.
     """
     count = end = 0
-    if data[:2] == STATUS and (told := _first_status(data)):
-        yield told
-        data, count = data[told.size :], 1
+    if data[:2] == STATUS_FRAME_PREFIX and (status := _decode_leading_status(data)):
+        yield status
+        data, count = data[status.size :], 1
     # Fast path: most WebSocket messages hold a single vote.
-    if data[:3] == VOTE and len(data) == 4 + sum(data[3:4]):
-        vote, cost = _consensus(data[4:], consensus)
-        yield Received(vote, len(data), cost)
+    if data[:3] == VOTE_FRAME_PREFIX and len(data) == 4 + sum(data[3:4]):
+        vote, cost = _decode_consensus(data[4:], consensus)
+        yield ReceivedFrame(vote, len(data), cost)
         return
     if count and not data:
         return
-    reader = Reader(data)
+    reader = MsgpackReader(data)
     while end < len(data):
         count += 1
         if count > MAX_FRAMES_PER_MESSAGE:
             raise FrameError(f"more than {MAX_FRAMES_PER_MESSAGE} frames at once")
-        length = reader.count(MAX_FIELDS)
-        kind = reader.number(MAX_KIND)
-        if length != 1 + FIELDS[kind]:
+        length = reader.read_array_length(MAX_FIELDS)
+        kind = reader.read_int(MAX_KIND)
+        if length != 1 + FIELD_COUNTS[kind]:
             raise FrameError(f"a {FrameKind(kind).name} frame of {length} fields")
         message: WireMessage | None
         if kind == FrameKind.CONSENSUS:
-            raw = reader.binary(MAX_MESSAGE_BYTES)
-            message, cost = _consensus(raw, consensus)
+            raw = reader.read_bytes(MAX_MESSAGE_BYTES)
+            message, cost = _decode_consensus(raw, consensus)
         else:
             message = DECODERS[kind](reader)
-            cost = cost_of(message)
-        start, end = end, reader.at
-        yield Received(message, end - start, cost)
+            cost = message_cost(message)
+        start, end = end, reader.offset
+        yield ReceivedFrame(message, end - start, cost)
     if not count:
         raise FrameError("empty")
 
 
-def _first_status(data: bytes) -> Received | None:
+def _decode_leading_status(data: bytes) -> ReceivedFrame | None:
     """Fast path: decode the Status frame at the start of `data`.
 
     Return None if the frame is malformed. The general decoder then runs and reports the
@@ -345,7 +345,7 @@ def _first_status(data: bytes) -> Received | None:
     if has_log not in (0, 1) or len(digest) != 32:
         return None
     status = Status(height, Hash32(digest), pool_size, bool(has_log))
-    return Received(status, unpacker.tell(), 1)
+    return ReceivedFrame(status, unpacker.tell(), 1)
 
 
 def claimed_height(known: int, peer: Address, message: WireMessage) -> int:
@@ -359,15 +359,15 @@ def claimed_height(known: int, peer: Address, message: WireMessage) -> int:
     return known
 
 
-def cost_of(message: WireMessage) -> int:
+def message_cost(message: WireMessage) -> int:
     """Return a message's rate-limit cost, which is 1 for most types."""
     match message:
         case TransactionBatch(transactions) | Transactions(_, transactions):
-            return 1 + len(transactions) // ITEMS_PER_COST
+            return 1 + len(transactions) // ITEMS_PER_TOKEN
         case GetTransactions(hashes=hashes):
-            return REQUEST_COST + len(hashes) // ITEMS_PER_COST
+            return REQUEST_COST + len(hashes) // ITEMS_PER_TOKEN
         case CollectSignatures():
-            return COLLECTION_COST
+            return COLLECT_SIGNATURES_COST
         case NodeRecords(_, records):
             return 1 + len(records)
         case GetBlocks() | GetBlockByDigest() | GetSignatures():
@@ -376,14 +376,16 @@ def cost_of(message: WireMessage) -> int:
             return 1
 
 
-def _consensus(raw: bytes, consensus: ConsensusDecoder) -> tuple[Message | None, int]:
+def _decode_consensus(
+    raw: bytes, consensus: ConsensusDecoder
+) -> tuple[Message | None, int]:
     try:
         return consensus(raw)
     except MessageInvalid as error:
         raise FrameError(f"consensus message: {error}") from error
 
 
-def _fields(message: WireMessage) -> tuple[Any, ...]:
+def _message_fields(message: WireMessage) -> tuple[Any, ...]:
     match message:
         case TransactionBatch(transactions):
             return (FrameKind.TRANSACTION_BATCH, transactions)
@@ -409,8 +411,8 @@ def _fields(message: WireMessage) -> tuple[Any, ...]:
             return (FrameKind.OLDEST_BLOCK, height)
         case Unlinked(validators):
             return (FrameKind.UNLINKED, b"".join(validators))
-        case CollectSignatures(request_id, validator, asked, wait_ms):
-            joined = b"".join(asked)
+        case CollectSignatures(request_id, validator, already_asked, wait_ms):
+            joined = b"".join(already_asked)
             return (
                 FrameKind.COLLECT_SIGNATURES,
                 request_id,
@@ -428,105 +430,114 @@ def _fields(message: WireMessage) -> tuple[Any, ...]:
             return (FrameKind.CONSENSUS, encode_message(message))
 
 
-def _hashes(joined: bytes) -> Iterable[Hash32]:
+def _split_hashes(joined: bytes) -> Iterable[Hash32]:
     if len(joined) % 32:
         raise FrameError("hashes have 32 bytes each")
     return (Hash32(joined[at : at + 32]) for at in range(0, len(joined), 32))
 
 
-def _transaction_batch(reader: Reader) -> TransactionBatch:
-    return TransactionBatch(reader.binaries(MAX_BATCH_TRANSACTIONS, MAX_ITEM_BYTES))
-
-
-def _get_transactions(reader: Reader) -> GetTransactions:
-    request_id = reader.number()
-    joined = reader.binary(32 * MAX_REQUEST_HASHES)
-    return GetTransactions(request_id, tuple(_hashes(joined)))
-
-
-def _transactions(reader: Reader) -> Transactions:
-    request_id = reader.number()
-    raws = reader.binaries(MAX_BATCH_TRANSACTIONS, MAX_ITEM_BYTES)
-    return Transactions(request_id, raws)
-
-
-def _status(reader: Reader) -> Status:
-    height, digest = reader.number(), Hash32(reader.fixed(32))
-    return Status(height, digest, reader.number(), bool(reader.number(1)))
-
-
-def _get_blocks(reader: Reader) -> GetBlocks:
-    return GetBlocks(
-        reader.number(), reader.number(), reader.number(MAX_BLOCKS_PER_ANSWER)
+def _read_transaction_batch(reader: MsgpackReader) -> TransactionBatch:
+    return TransactionBatch(
+        reader.read_bytes_array(MAX_BATCH_TRANSACTIONS, MAX_ITEM_BYTES)
     )
 
 
-def _blocks(reader: Reader) -> Blocks:
-    request_id = reader.number()
+def _read_get_transactions(reader: MsgpackReader) -> GetTransactions:
+    request_id = reader.read_int()
+    joined = reader.read_bytes(32 * MAX_REQUEST_HASHES)
+    return GetTransactions(request_id, tuple(_split_hashes(joined)))
+
+
+def _read_transactions(reader: MsgpackReader) -> Transactions:
+    request_id = reader.read_int()
+    raw_txs = reader.read_bytes_array(MAX_BATCH_TRANSACTIONS, MAX_ITEM_BYTES)
+    return Transactions(request_id, raw_txs)
+
+
+def _read_status(reader: MsgpackReader) -> Status:
+    height, digest = reader.read_int(), Hash32(reader.read_fixed_bytes(32))
+    return Status(height, digest, reader.read_int(), bool(reader.read_int(1)))
+
+
+def _read_get_blocks(reader: MsgpackReader) -> GetBlocks:
+    return GetBlocks(
+        reader.read_int(), reader.read_int(), reader.read_int(MAX_BLOCKS_PER_RESPONSE)
+    )
+
+
+def _read_blocks(reader: MsgpackReader) -> Blocks:
+    request_id = reader.read_int()
     blocks = []
-    for _ in range(reader.count(MAX_BLOCKS_PER_ANSWER)):
-        reader.exactly(2)
-        block = reader.binary(MAX_FRAME_BYTES)
-        blocks.append((block, reader.binary(MAX_CERTIFICATE_BYTES)))
+    for _ in range(reader.read_array_length(MAX_BLOCKS_PER_RESPONSE)):
+        reader.expect_array(2)
+        block = reader.read_bytes(MAX_FRAME_BYTES)
+        blocks.append((block, reader.read_bytes(MAX_CERTIFICATE_BYTES)))
     return Blocks(request_id, tuple(blocks))
 
 
-def _get_block_by_digest(reader: Reader) -> GetBlockByDigest:
-    return GetBlockByDigest(reader.number(), reader.number(), Hash32(reader.fixed(32)))
-
-
-def _block_by_digest(reader: Reader) -> BlockByDigest:
-    return BlockByDigest(reader.number(), reader.binary(MAX_FRAME_BYTES))
-
-
-def _get_signatures(reader: Reader) -> GetSignatures:
-    return GetSignatures(reader.number(), Address(reader.fixed(20)))
-
-
-def _signatures(reader: Reader) -> Signatures:
-    request_id = reader.number()
-    return Signatures(
-        request_id, reader.binaries(MAX_OBSERVED_SIGNATURES, MAX_BARE_BYTES)
+def _read_get_block_by_digest(reader: MsgpackReader) -> GetBlockByDigest:
+    return GetBlockByDigest(
+        reader.read_int(), reader.read_int(), Hash32(reader.read_fixed_bytes(32))
     )
 
 
-def _oldest_block(reader: Reader) -> OldestBlock:
-    return OldestBlock(reader.number())
+def _read_block_by_digest(reader: MsgpackReader) -> BlockByDigest:
+    return BlockByDigest(reader.read_int(), reader.read_bytes(MAX_FRAME_BYTES))
 
 
-def _unlinked(reader: Reader) -> Unlinked:
-    return Unlinked(_addresses(reader))
+def _read_get_signatures(reader: MsgpackReader) -> GetSignatures:
+    return GetSignatures(reader.read_int(), Address(reader.read_fixed_bytes(20)))
 
 
-def _collect_signatures(reader: Reader) -> CollectSignatures:
-    request_id, validator = reader.number(), Address(reader.fixed(20))
-    asked = _addresses(reader)
-    return CollectSignatures(request_id, validator, asked, reader.number(MAX_WAIT_MS))
+def _read_signatures(reader: MsgpackReader) -> Signatures:
+    request_id = reader.read_int()
+    return Signatures(
+        request_id,
+        reader.read_bytes_array(MAX_OBSERVED_SIGNATURES, MAX_STRIPPED_MESSAGE_BYTES),
+    )
 
 
-def _collected_signatures(reader: Reader) -> CollectedSignatures:
-    request_id, witnesses = reader.number(), _addresses(reader)
-    messages = reader.binaries(MAX_OBSERVED_SIGNATURES, MAX_BARE_BYTES)
+def _read_oldest_block(reader: MsgpackReader) -> OldestBlock:
+    return OldestBlock(reader.read_int())
+
+
+def _read_unlinked(reader: MsgpackReader) -> Unlinked:
+    return Unlinked(_read_addresses(reader))
+
+
+def _read_collect_signatures(reader: MsgpackReader) -> CollectSignatures:
+    request_id, validator = reader.read_int(), Address(reader.read_fixed_bytes(20))
+    already_asked = _read_addresses(reader)
+    return CollectSignatures(
+        request_id, validator, already_asked, reader.read_int(MAX_WAIT_MS)
+    )
+
+
+def _read_collected_signatures(reader: MsgpackReader) -> CollectedSignatures:
+    request_id, witnesses = reader.read_int(), _read_addresses(reader)
+    messages = reader.read_bytes_array(
+        MAX_OBSERVED_SIGNATURES, MAX_STRIPPED_MESSAGE_BYTES
+    )
     return CollectedSignatures(request_id, witnesses, messages)
 
 
-def _addresses(reader: Reader) -> tuple[Address, ...]:
-    joined = reader.binary(20 * MAX_VALIDATORS)
+def _read_addresses(reader: MsgpackReader) -> tuple[Address, ...]:
+    joined = reader.read_bytes(20 * MAX_VALIDATORS)
     if len(joined) % 20:
         raise FrameError("addresses have 20 bytes each")
     return tuple(Address(joined[at : at + 20]) for at in range(0, len(joined), 20))
 
 
-def _node_records(reader: Reader) -> NodeRecords:
-    seen_as = reader.binary(MAX_IP_BYTES)
-    raws = reader.binaries(MAX_RECORDS, MAX_RECORD_BYTES)
+def _read_node_records(reader: MsgpackReader) -> NodeRecords:
+    seen_as = reader.read_bytes(MAX_IP_BYTES)
+    raw_records = reader.read_bytes_array(MAX_RECORDS, MAX_RECORD_BYTES)
     try:
-        return NodeRecords(read_ip(seen_as), tuple(map(decode_record, raws)))
+        return NodeRecords(decode_ip(seen_as), tuple(map(decode_record, raw_records)))
     except ValueError as error:
         raise FrameError(f"a node's record: {error}") from error
 
 
-FIELDS: dict[int, int] = {
+FIELD_COUNTS: dict[int, int] = {
     FrameKind.CONSENSUS: 1,
     FrameKind.TRANSACTION_BATCH: 1,
     FrameKind.GET_TRANSACTIONS: 2,
@@ -544,36 +555,37 @@ FIELDS: dict[int, int] = {
     FrameKind.NODE_RECORDS: 2,
     FrameKind.OLDEST_BLOCK: 1,
 }
-MAX_FIELDS = 1 + max(FIELDS.values())
-MAX_KIND = int(max(FIELDS))
-DECODERS: dict[int, Callable[[Reader], WireMessage]] = {
-    FrameKind.TRANSACTION_BATCH: _transaction_batch,
-    FrameKind.GET_TRANSACTIONS: _get_transactions,
-    FrameKind.TRANSACTIONS: _transactions,
-    FrameKind.STATUS: _status,
-    FrameKind.GET_BLOCKS: _get_blocks,
-    FrameKind.BLOCKS: _blocks,
-    FrameKind.GET_BLOCK_BY_DIGEST: _get_block_by_digest,
-    FrameKind.BLOCK_BY_DIGEST: _block_by_digest,
-    FrameKind.GET_SIGNATURES: _get_signatures,
-    FrameKind.SIGNATURES: _signatures,
-    FrameKind.UNLINKED: _unlinked,
-    FrameKind.COLLECT_SIGNATURES: _collect_signatures,
-    FrameKind.COLLECTED_SIGNATURES: _collected_signatures,
-    FrameKind.NODE_RECORDS: _node_records,
-    FrameKind.OLDEST_BLOCK: _oldest_block,
+MAX_FIELDS = 1 + max(FIELD_COUNTS.values())
+MAX_KIND = int(max(FIELD_COUNTS))
+DECODERS: dict[int, Callable[[MsgpackReader], WireMessage]] = {
+    FrameKind.TRANSACTION_BATCH: _read_transaction_batch,
+    FrameKind.GET_TRANSACTIONS: _read_get_transactions,
+    FrameKind.TRANSACTIONS: _read_transactions,
+    FrameKind.STATUS: _read_status,
+    FrameKind.GET_BLOCKS: _read_get_blocks,
+    FrameKind.BLOCKS: _read_blocks,
+    FrameKind.GET_BLOCK_BY_DIGEST: _read_get_block_by_digest,
+    FrameKind.BLOCK_BY_DIGEST: _read_block_by_digest,
+    FrameKind.GET_SIGNATURES: _read_get_signatures,
+    FrameKind.SIGNATURES: _read_signatures,
+    FrameKind.UNLINKED: _read_unlinked,
+    FrameKind.COLLECT_SIGNATURES: _read_collect_signatures,
+    FrameKind.COLLECTED_SIGNATURES: _read_collected_signatures,
+    FrameKind.NODE_RECORDS: _read_node_records,
+    FrameKind.OLDEST_BLOCK: _read_oldest_block,
 }
 
 
-class ConsensusIntake:
+class PeerConsensusDecoder:
     """Decodes the consensus messages from one peer, and computes their cost in rate
     limit tokens. No I/O.
 
     Recovering the signer is the most expensive part of receiving a message. Validators
     resend messages while a round is stalled and when a peer connects. The peer's newest
     messages are therefore cached by their bytes. A repeated message is not decoded
-    again and costs REPEAT_COST. It is still delivered, because it shows that its author
-    is alive. A message that the peer relays for another validator costs FOREIGN_COST.
+    again and costs DUPLICATE_MESSAGE_COST. It is still delivered, because it shows that
+    its author is alive. A message that the peer relays for another validator costs
+    RELAYED_MESSAGE_COST.
 
     Each connection has its own cache, so that peers cannot evict each other's messages.
     """
@@ -589,47 +601,47 @@ class ConsensusIntake:
         all peer connections, because all validators vote for the same block.
         """
         self._sender = sender
-        self._votes = votes or VoteDecoder(domain, verifier)
+        self._vote_decoder = votes or VoteDecoder(domain, verifier)
         if type(verifier) is Secp256k1Verifier:
             verifier = Secp256k1Verifier(likely=sender)
         self._verifier = verifier
-        self._kept: dict[bytes, Message] = {}
-        self._kept_bytes = 0
+        self._cache: dict[bytes, Message] = {}
+        self._cache_bytes = 0
 
     def decode(self, data: bytes) -> tuple[Message, int]:
         """Return the decoded message and its rate-limit cost. Raises MessageInvalid."""
-        known = self._kept.get(data)
-        if known is not None:
-            return known, rate_limits.REPEAT_COST
-        message = self._votes.decode(data, self._verifier)
-        self._keep(data, message)
-        return message, self._cost_of(message)
+        cached = self._cache.get(data)
+        if cached is not None:
+            return cached, rate_limits.DUPLICATE_MESSAGE_COST
+        message = self._vote_decoder.decode(data, self._verifier)
+        self._cache_message(data, message)
+        return message, self._message_cost(message)
 
-    def _keep(self, data: bytes, message: Message) -> None:
+    def _cache_message(self, data: bytes, message: Message) -> None:
         """Cache a message and evict the oldest ones. Oversized messages are skipped."""
-        if len(data) > limits.MAX_KEPT_BYTES:
+        if len(data) > limits.MAX_CACHED_BYTES:
             return
-        self._kept[data] = message
-        self._kept_bytes += len(data)
+        self._cache[data] = message
+        self._cache_bytes += len(data)
         while (
-            len(self._kept) > limits.MAX_KEPT_MESSAGES
-            or self._kept_bytes > limits.MAX_KEPT_BYTES
+            len(self._cache) > limits.MAX_CACHED_MESSAGES
+            or self._cache_bytes > limits.MAX_CACHED_BYTES
         ):
-            oldest = next(iter(self._kept))
-            del self._kept[oldest]
-            self._kept_bytes -= len(oldest)
+            oldest = next(iter(self._cache))
+            del self._cache[oldest]
+            self._cache_bytes -= len(oldest)
 
-    def _cost_of(self, message: Message) -> int:
+    def _message_cost(self, message: Message) -> int:
         """Return a consensus message's cost in rate limit tokens, based on how many
         signatures and transaction hashes it contains.
         """
         is_own = message.signed.author == self._sender
-        cost = rate_limits.VOTE_COST if is_own else rate_limits.FOREIGN_COST
+        cost = rate_limits.VOTE_COST if is_own else rate_limits.RELAYED_MESSAGE_COST
         match message:
             case ProposalMessage(round_changes=changes, prepares=prepares):
                 signatures = len(changes) + len(prepares)
                 cost += (
-                    len(message.block.transaction_hashes) // rate_limits.ITEMS_PER_COST
+                    len(message.block.transaction_hashes) // rate_limits.ITEMS_PER_TOKEN
                 )
             case RoundChangeMessage(prepares=prepares):
                 signatures = len(prepares)

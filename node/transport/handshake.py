@@ -14,7 +14,7 @@ fingerprint. That check prevents man-in-the-middle attacks, although certificate
 self-signed and clients have none. TLS can be turned off on both sides, for measurements
 only. A random value then replaces the fingerprint, and such attacks are possible.
 
-During the upgrade, both sides also advertise their protocol version (`AGENT`).
+During the upgrade, both sides also advertise their protocol version (`USER_AGENT`).
 
 The server keeps no state for unauthenticated clients, so a flood of hellos uses no
 memory. Instead, the server's nonce consists of a timestamp and a keyed hash of the
@@ -31,7 +31,7 @@ from dataclasses import dataclass
 import msgpack
 
 from chandlery.common.ethereum import rlp
-from chandlery.node.chain.changes import SINCE_WIRE
+from chandlery.node.chain.changes import MIN_WIRE_VERSION_BY_FORK
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.validators import Signer, Verifier
@@ -39,21 +39,21 @@ from chandlery.node.consensus.codec import WIRE_VERSION
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import SignatureError
 from chandlery.node.primitives.types import Address, Hash32, Signature
-from chandlery.node.transport.frames import FrameError, Reader
+from chandlery.node.transport.frames import FrameError, MsgpackReader
 from chandlery.node.transport.limits import (
     MAX_HEADER_BYTES,
     MAX_HELLO_BYTES,
     NONCE_LIFETIME_MS,
 )
 
-DOMAIN = b"chandlery/peer/1"
-CLIENT = b"client"
-SERVER = b"server"
-OTHERS = "Chandlery-Others"
+SIGNING_DOMAIN = b"chandlery/peer/1"
+CLIENT_ROLE = b"client"
+SERVER_ROLE = b"server"
+ALTERNATIVE_PEERS_HEADER = "Chandlery-Others"
 """The HTTP response header in which a node at its connection limit lists other nodes to
 dial instead, separated by spaces.
 """
-SCHEME = "Chandlery "
+AUTH_SCHEME = "Chandlery "
 """The prefix of the Authorization header that carries the client's signed proof of
 identity.
 """
@@ -61,25 +61,25 @@ NONCE_BYTES = 32
 HELLO_FIELDS = 7
 
 
-NEWEST_WIRE = 6
+LATEST_WIRE_VERSION = 6
 """The newest peer protocol version that this release understands.
 
-Increase this number for each new message type (`frames.SINCE`) and each hard fork
-(`SINCE_WIRE`). If older releases cannot safely ignore a change, increase WIRE_VERSION
-instead. Nodes refuse peers with a different WIRE_VERSION.
+Increase this number for each new message type (`frames.MIN_WIRE_VERSIONS`) and each
+hard fork (`MIN_WIRE_VERSION_BY_FORK`). If older releases cannot safely ignore a change,
+increase WIRE_VERSION instead. Nodes refuse peers with a different WIRE_VERSION.
 """
-AGENT_OF = "chandlery wire/{}"
-AGENT = AGENT_OF.format(NEWEST_WIRE)
+USER_AGENT_FORMAT = "chandlery wire/{}"
+USER_AGENT = USER_AGENT_FORMAT.format(LATEST_WIRE_VERSION)
 """The value of the User-Agent and Server headers in the WebSocket upgrade. It
 advertises this node's peer protocol version. The first release of chandlery neither
 sends nor reads a version in these headers.
 """
-SPARE = "spare"
+SPARE_CONNECTION_TOKEN = "spare"
 """A word that a non-validator appends to its User-Agent header if it already has
 another connection. The server then gives it a lower priority when connection slots are
 scarce.
 """
-AGENT_WIRE = re.compile(r"(?:^| )wire/([0-9]{1,9})(?= |$)", re.ASCII)
+WIRE_VERSION_PATTERN = re.compile(r"(?:^| )wire/([0-9]{1,9})(?= |$)", re.ASCII)
 
 
 class HandshakeRefused(Exception):
@@ -96,7 +96,7 @@ class HandshakeRefused(Exception):
         self.kind = kind or reason
 
 
-class Full(HandshakeRefused):
+class PeerLimitReached(HandshakeRefused):
     """The node has reached its connection limit. `others` lists alternative nodes to
     dial, each as "0xADDRESS@HOST:PORT".
     """
@@ -117,7 +117,7 @@ class ChainIdentity:
     wire_version: int = WIRE_VERSION
 
     @classmethod
-    def of(cls, genesis: Genesis, tls: bool = True) -> "ChainIdentity":
+    def from_genesis(cls, genesis: Genesis, tls: bool = True) -> "ChainIdentity":
         """Return the identity of the network that a genesis defines."""
         schedule = [
             [rlp.from_int(entry.height), entry.fork.encode()]
@@ -168,17 +168,17 @@ class ClientProof:
     server_nonce: bytes
     signature: Signature
 
-    def header(self) -> str:
+    def authorization_header(self) -> str:
         """Return the Authorization header's value, which `decode_proof` parses."""
         fields = [*_hello_fields(self.hello), self.server_nonce, self.signature]
-        return SCHEME + base64.b64encode(msgpack.packb(fields)).decode("ascii")
+        return AUTH_SCHEME + base64.b64encode(msgpack.packb(fields)).decode("ascii")
 
 
 def decode_hello(data: bytes) -> Hello:
     """Parse a client's hello. Raises HandshakeRefused if it is malformed."""
     try:
-        reader = Reader(data, MAX_HELLO_BYTES)
-        reader.exactly(HELLO_FIELDS)
+        reader = MsgpackReader(data, MAX_HELLO_BYTES)
+        reader.expect_array(HELLO_FIELDS)
         hello = _read_hello(reader)
         _expect_end(reader)
     except FrameError as error:
@@ -190,13 +190,13 @@ def decode_hello(data: bytes) -> Hello:
 def decode_challenge(data: bytes) -> Challenge:
     """Parse a server's challenge. Raises HandshakeRefused if it is malformed."""
     try:
-        reader = Reader(data, MAX_HELLO_BYTES)
-        reader.exactly(4)
+        reader = MsgpackReader(data, MAX_HELLO_BYTES)
+        reader.expect_array(4)
         challenge = Challenge(
-            Address(reader.fixed(20)),
-            reader.fixed(NONCE_BYTES),
-            reader.fixed(32),
-            Signature(reader.fixed(65)),
+            Address(reader.read_fixed_bytes(20)),
+            reader.read_fixed_bytes(NONCE_BYTES),
+            reader.read_fixed_bytes(32),
+            Signature(reader.read_fixed_bytes(65)),
         )
         _expect_end(reader)
     except FrameError as error:
@@ -206,15 +206,15 @@ def decode_challenge(data: bytes) -> Challenge:
 
 def decode_proof(header: str) -> ClientProof:
     """Parse an Authorization header. Raises HandshakeRefused if it is malformed."""
-    if not header.startswith(SCHEME) or len(header) > MAX_HEADER_BYTES:
+    if not header.startswith(AUTH_SCHEME) or len(header) > MAX_HEADER_BYTES:
         raise HandshakeRefused("no proof: POST /hello comes first")
     try:
-        data = base64.b64decode(header.removeprefix(SCHEME), validate=True)
-        reader = Reader(data, MAX_HEADER_BYTES)
-        reader.exactly(HELLO_FIELDS + 2)
+        data = base64.b64decode(header.removeprefix(AUTH_SCHEME), validate=True)
+        reader = MsgpackReader(data, MAX_HEADER_BYTES)
+        reader.expect_array(HELLO_FIELDS + 2)
         hello = _read_hello(reader)
-        nonce = reader.fixed(NONCE_BYTES)
-        proof = ClientProof(hello, nonce, Signature(reader.fixed(65)))
+        nonce = reader.read_fixed_bytes(NONCE_BYTES)
+        proof = ClientProof(hello, nonce, Signature(reader.read_fixed_bytes(65)))
         _expect_end(reader)
     except (FrameError, binascii.Error, ValueError) as error:
         text = f"malformed proof: {error}"
@@ -222,27 +222,27 @@ def decode_proof(header: str) -> ClientProof:
     return proof
 
 
-def wire_version_with(newest_fork: Hardfork) -> int:
+def advertised_wire_version(newest_fork: Hardfork) -> int:
     """Return the peer protocol version to advertise.
 
     Each protocol version tells peers that this node supports certain hard forks. This
     node's executor supports forks only up to `newest_fork`, so the version is lowered
     if it would promise a later fork.
     """
-    later = [
+    version_caps = [
         since - 1
-        for name, since in SINCE_WIRE.items()
+        for name, since in MIN_WIRE_VERSION_BY_FORK.items()
         if Hardfork[name.upper()] > newest_fork
     ]
-    return min([NEWEST_WIRE, *later])
+    return min([LATEST_WIRE_VERSION, *version_caps])
 
 
-def wire_version_of(agent: str) -> int:
+def parse_wire_version(agent: str) -> int:
     """Return the peer protocol version that a peer advertises in its User-Agent or
     Server header, or the base version if it advertises none.
     """
-    found = AGENT_WIRE.search(agent)
-    return max(WIRE_VERSION, int(found[1])) if found else WIRE_VERSION
+    match = WIRE_VERSION_PATTERN.search(agent)
+    return max(WIRE_VERSION, int(match[1])) if match else WIRE_VERSION
 
 
 def validate_identity(ours: ChainIdentity, theirs: ChainIdentity) -> None:
@@ -254,13 +254,13 @@ def validate_identity(ours: ChainIdentity, theirs: ChainIdentity) -> None:
         ("fork schedule", theirs.fork_digest.hex(), ours.fork_digest.hex()),
         ("genesis", theirs.genesis_hash.hex(), ours.genesis_hash.hex()),
     )
-    for name, other, own in differences:
-        if other != own:
-            text = f"different {name}: yours {other}, here {own}"
+    for name, other, own_value in differences:
+        if other != own_value:
+            text = f"different {name}: yours {other}, here {own_value}"
             raise HandshakeRefused(text, kind=f"different {name}")
 
 
-class ServerSide:
+class ServerHandshake:
     """The server's side of the peer handshake. `secret` is the HMAC key from which the
     server's nonces are derived.
     """
@@ -278,12 +278,14 @@ class ServerSide:
         self._verifier = verifier
         self._fingerprint = fingerprint
         self._secret = secret
-        self._used: dict[bytes, int] = {}
+        self._used_nonces: dict[bytes, int] = {}
 
     def challenge(self, hello: Hello, at_ms: int) -> Challenge:
         """Return a signed challenge for a hello that has passed `validate`."""
-        nonce = self._nonce(hello, at_ms)
-        digest = _digest(SERVER, self._fingerprint, hello, nonce, self._signer.address)
+        nonce = self._derive_nonce(hello, at_ms)
+        digest = _handshake_digest(
+            SERVER_ROLE, self._fingerprint, hello, nonce, self._signer.address
+        )
         signature = self._signer.sign(digest)
         return Challenge(self._signer.address, nonce, self._fingerprint, signature)
 
@@ -297,17 +299,17 @@ class ServerSide:
         """
         self.validate(proof.hello)
         issued_ms = int.from_bytes(proof.server_nonce[:8], "big")
-        expected = self._nonce(proof.hello, issued_ms)
+        expected = self._derive_nonce(proof.hello, issued_ms)
         if not hmac.compare_digest(expected, proof.server_nonce):
             raise HandshakeRefused(
                 "the nonce was not issued by this node", is_permanent=False
             )
         if not 0 <= at_ms - issued_ms <= NONCE_LIFETIME_MS:
             raise HandshakeRefused("the proof came too late", is_permanent=False)
-        if proof.server_nonce in self._used:
+        if proof.server_nonce in self._used_nonces:
             raise HandshakeRefused("the proof was used before", is_permanent=False)
-        digest = _digest(
-            CLIENT,
+        digest = _handshake_digest(
+            CLIENT_ROLE,
             self._fingerprint,
             proof.hello,
             proof.server_nonce,
@@ -316,8 +318,8 @@ class ServerSide:
         _validate_signature(
             self._verifier, digest, proof.signature, proof.hello.address
         )
-        self._forget_old(at_ms)
-        self._used[proof.server_nonce] = at_ms
+        self._expire_nonces(at_ms)
+        self._used_nonces[proof.server_nonce] = at_ms
         return proof.hello.address
 
     def validate(self, hello: Hello) -> None:
@@ -328,18 +330,22 @@ class ServerSide:
         if hello.address == self._signer.address:
             raise HandshakeRefused("this is the node itself, or one with its key")
 
-    def _nonce(self, hello: Hello, issued_ms: int) -> bytes:
+    def _derive_nonce(self, hello: Hello, issued_ms: int) -> bytes:
         issued = issued_ms.to_bytes(8, "big")
         keyed = hmac.digest(self._secret, issued + hello.encode(), "sha256")
         return issued + keyed[: NONCE_BYTES - 8]
 
-    def _forget_old(self, at_ms: int) -> None:
-        old = [n for n, used in self._used.items() if at_ms - used > NONCE_LIFETIME_MS]
+    def _expire_nonces(self, at_ms: int) -> None:
+        old = [
+            n
+            for n, used in self._used_nonces.items()
+            if at_ms - used > NONCE_LIFETIME_MS
+        ]
         for nonce in old:
-            del self._used[nonce]
+            del self._used_nonces[nonce]
 
 
-def prove(
+def answer_challenge(
     hello: Hello,
     challenge: Challenge,
     expected: Address,
@@ -358,9 +364,13 @@ def prove(
             "correct the address in p2p.peers"
         )
     fingerprint, nonce = challenge.fingerprint, challenge.nonce
-    digest = _digest(SERVER, fingerprint, hello, nonce, challenge.address)
+    digest = _handshake_digest(
+        SERVER_ROLE, fingerprint, hello, nonce, challenge.address
+    )
     _validate_signature(verifier, digest, challenge.signature, expected)
-    digest = _digest(CLIENT, fingerprint, hello, nonce, challenge.address)
+    digest = _handshake_digest(
+        CLIENT_ROLE, fingerprint, hello, nonce, challenge.address
+    )
     return ClientProof(hello, nonce, signer.sign(digest))
 
 
@@ -368,21 +378,21 @@ def _validate_signature(
     verifier: Verifier, digest: Hash32, signature: bytes, expected: Address
 ) -> None:
     try:
-        author = verifier.recover(digest, signature)
+        author = verifier.recover_senders(digest, signature)
     except SignatureError as error:
         raise HandshakeRefused(f"the signature is invalid: {error}") from error
     if author != expected:
         raise HandshakeRefused("the signature does not match the claimed address")
 
 
-def _digest(
+def _handshake_digest(
     role: bytes, fingerprint: bytes, hello: Hello, nonce: bytes, server: Address
 ) -> Hash32:
     identity = hello.identity
     return keccak256(
         rlp.encode(
             [
-                DOMAIN,
+                SIGNING_DOMAIN,
                 role,
                 fingerprint,
                 hello.nonce,
@@ -412,16 +422,20 @@ def _hello_fields(hello: Hello) -> list[object]:
     ]
 
 
-def _read_hello(reader: Reader) -> Hello:
-    wire_version = reader.number()
-    tls = bool(reader.number(1))
-    chain_id = reader.number()
-    fork_digest = Hash32(reader.fixed(32))
-    genesis_hash = Hash32(reader.fixed(32))
+def _read_hello(reader: MsgpackReader) -> Hello:
+    wire_version = reader.read_int()
+    tls = bool(reader.read_int(1))
+    chain_id = reader.read_int()
+    fork_digest = Hash32(reader.read_fixed_bytes(32))
+    genesis_hash = Hash32(reader.read_fixed_bytes(32))
     identity = ChainIdentity(chain_id, genesis_hash, fork_digest, tls, wire_version)
-    return Hello(identity, Address(reader.fixed(20)), reader.fixed(NONCE_BYTES))
+    return Hello(
+        identity,
+        Address(reader.read_fixed_bytes(20)),
+        reader.read_fixed_bytes(NONCE_BYTES),
+    )
 
 
-def _expect_end(reader: Reader) -> None:
+def _expect_end(reader: MsgpackReader) -> None:
     if not reader.is_done:
         raise FrameError("more than expected")

@@ -58,7 +58,7 @@ FOLLOWER_FLUSH_S = 0.02
 this node. Batching reduces the writes to that peer from one per vote to about one per
 block.
 """
-DROP_BYTES = 8_000_000
+GOSSIP_DROP_QUEUE_BYTES = 8_000_000
 """Size of a peer's send queue above which no more transaction batches are queued for
 that peer. The peer can still request a missed transaction when a proposed block lists
 it.
@@ -71,24 +71,24 @@ either limit is disconnected.
 
 # Receiving
 
-MAX_KEPT_MESSAGES = 256
-MAX_KEPT_BYTES = 500_000
+MAX_CACHED_MESSAGES = 256
+MAX_CACHED_BYTES = 500_000
 """Limits, by count and by bytes, on the per-connection cache that detects repeated
 consensus messages.
 """
-SLOW_S = 5.0
-SLOW_BYTES_PER_S = 10_000
-"""Minimum transfer rate of an incoming message, measured over SLOW_S seconds. A peer
-that sends more slowly is disconnected.
+TRANSFER_RATE_WINDOW_S = 5.0
+MIN_TRANSFER_BYTES_PER_S = 10_000
+"""Minimum transfer rate of an incoming message, measured over TRANSFER_RATE_WINDOW_S
+seconds. A peer that sends more slowly is disconnected.
 """
 
 # Liveness and diagnostics
 
-HEARTBEAT_S = 5.0
+HEARTBEAT_TIMEOUT_S = 5.0
 """Timeout for detecting a dead connection. A peer that sends nothing for half of this
 time is pinged, and it is disconnected if it does not reply within the other half.
 """
-INTRODUCTION_S = 10.0
+VERSION_ANNOUNCE_INTERVAL_S = 10.0
 """Interval at which this node sends its software version and current time to each peer.
 """
 INITIAL_PING_INTERVAL_S = 1.0
@@ -103,68 +103,68 @@ MAX_RTTS_PER_PONG = 8
 """Maximum number of round-trip times that are reported to a peer in one WebSocket pong
 frame. A pong's payload is limited to 125 bytes.
 """
-MAX_KEPT_RTTS = 64
+MAX_STORED_RTTS = 64
 """Maximum number of round-trip times that are stored per peer. Each peer reports its
 own round-trip times to other nodes.
 """
-CONTESTED_REPLACEMENTS = 5
-CONTESTED_S = 60.0
+DUPLICATE_KEY_REPLACEMENTS = 5
+DUPLICATE_KEY_WINDOW_S = 60.0
 """Time window for detecting two nodes that use the same key. Such nodes keep replacing
-each other's connection. CONTESTED_REPLACEMENTS replacements within this window count as
-a detection.
+each other's connection. DUPLICATE_KEY_REPLACEMENTS replacements within this window
+count as a detection.
 """
 EARLY_DISCONNECT_S = 1.0
 """A connection that ends within this time counts as an early disconnect.
 
-CONTESTED_REPLACEMENTS early disconnects by the same peer suggest that another node uses
-this node's key. The peer keeps only one connection per key, so the two nodes keep
+DUPLICATE_KEY_REPLACEMENTS early disconnects by the same peer suggest that another node
+uses this node's key. The peer keeps only one connection per key, so the two nodes keep
 displacing each other.
 """
 CLOSE_TIMEOUT_S = 1.0
 
 # Dialling
 
-BACKOFF_FIRST_S = 0.1
+INITIAL_BACKOFF_S = 0.1
 BACKOFF_CAP_S = 1.0
 BACKOFF_REFUSED_S = 10.0
 """Redial delay after a refusal that only an operator can resolve."""
-BACKOFF_FULL_S = 30.0
+BACKOFF_PEER_FULL_S = 30.0
 """Delay before redialling a node that refused the connection because it had reached its
 connection limit.
 """
-MAX_OFFERS = 8
+MAX_SUGGESTED_PEERS = 8
 """Maximum number of alternative nodes that this node suggests when it refuses a
 connection for lack of a free slot.
 """
-MAX_KEPT_OFFERS = 64
+MAX_STORED_SUGGESTIONS = 64
 """Maximum number of suggested nodes that a non-validator remembers. A peer with no free
 connection slot suggests other nodes to dial instead.
 """
-PREFER_S = 2.0
+PREFER_FOLLOWERS_S = 2.0
 """Time after startup during which a non-validator tries other non-validators before it
 dials any validator.
 """
-STALE_S = 15.0
+STALE_PEERS_AFTER_S = 15.0
 """Time without a new block after which a non-validator treats its peers as out of date.
 The non-validator then dials the validators in its configuration. If three of the
 chain's empty block periods are longer than this time, they apply instead.
 """
-ISOLATED_S = 5.0
+ISOLATED_AFTER_S = 5.0
 """A non-validator that has had no peer for this long dials any validator whose endpoint
 it knows.
 """
-YIELD_DIAL_S = 0.3
+DIAL_TIE_BREAK_DELAY_S = 0.3
 """When two nodes should connect, the one with the higher address waits this long before
 dialling. This avoids duplicate connections, because the other node dials first.
 """
 
 # Table sizes
 
-MAX_STRANGERS = 1_024
+MAX_TRACKED_ADDRESSES = 1_024
 """Maximum number of addresses whose penalties, bans or handshake rates are tracked. It
 exceeds the number of validators and candidates that a network can have.
 """
-MAX_LOGGED = 256
+MAX_LOGGED_REFUSALS = 256
 """Maximum number of distinct connection refusals that are remembered to avoid logging
 the same one twice.
 """

@@ -1,7 +1,7 @@
 """A WebSocket connection between two nodes, built on the sans-I/O `websockets` core.
 
-    link = Link.accept(request, server_name)           # from aiohttp's upgrade request
-    link, response = await Link.dial(target, context, fingerprint, headers)
+    link = WebSocketLink.accept(request, server_name)  # from aiohttp's upgrade request
+    link, response = await WebSocketLink.dial(target, context, fingerprint, headers)
     link.on_read = ...                                 # called when bytes have arrived
     while (frame := link.next_frame()) is not None: ...
 
@@ -36,20 +36,20 @@ from websockets.protocol import Protocol, State
 from websockets.server import ServerProtocol
 from websockets.uri import parse_uri
 
-from chandlery.common.connections import drop_frames
+from chandlery.common.connections import clear_tracebacks
 from chandlery.node.transport import limits
 from chandlery.node.transport.frames import FrameError
 from chandlery.node.transport.handshake import HandshakeRefused
 from chandlery.node.transport.settings import DialTarget
 
-PARSED_BYTES = 4_096
+PARSE_CHUNK_BYTES = 4_096
 """Maximum number of received bytes that are parsed in one step. The limit keeps a step
 to a few milliseconds, even if the bytes consist of many tiny WebSocket frames.
 """
 UPGRADE_HEADERS = "Connection", "Upgrade", "Sec-WebSocket-Key", "Sec-WebSocket-Version"
 
-_quiet = logging.getLogger(f"{__name__}.websockets")
-_quiet.setLevel(logging.ERROR)
+_websockets_logger = logging.getLogger(f"{__name__}.websockets")
+_websockets_logger.setLevel(logging.ERROR)
 
 
 class CertificateMismatch(ConnectionError):
@@ -59,10 +59,10 @@ class CertificateMismatch(ConnectionError):
 
 
 def _ignore(_: int) -> None:
-    """Do nothing. This is the default for the `Link.on_read` callback."""
+    """Do nothing. This is the default for the `WebSocketLink.on_read` callback."""
 
 
-class Link(asyncio.Protocol):
+class WebSocketLink(asyncio.Protocol):
     """One connection to a peer."""
 
     def __init__(
@@ -72,7 +72,7 @@ class Link(asyncio.Protocol):
         before the WebSocket upgrade. It is notified when the connection is lost.
         """
         self._core = core
-        self._previous = previous
+        self._previous_protocol = previous
         self._transport: asyncio.Transport
         self._unparsed: deque[memoryview] = deque()
         self._events: deque[Request | Response | Frame] = deque()
@@ -80,30 +80,36 @@ class Link(asyncio.Protocol):
         """The number of bytes parsed since the last complete WebSocket frame."""
         self._progress_timer: asyncio.TimerHandle | None = None
         self._is_too_slow = False
-        self.reads = 0
+        self.read_count = 0
         """The number of times that data was received."""
         self.on_read: Callable[[int], None] = _ignore
         """A callback that receives the number of newly arrived bytes. It is called with
         0 when an error is waiting to be raised by `next_frame`.
         """
-        self.lost = asyncio.Event()
+        self.disconnected = asyncio.Event()
 
     @staticmethod
-    def accept(request: web.BaseRequest, server_name: str) -> "Link":
+    def accept(request: web.BaseRequest, server_name: str) -> "WebSocketLink":
         """Answer an upgrade request and take its connection over from aiohttp. Raises
         HandshakeRefused."""
-        asked = request.headers
+        request_headers = request.headers
         try:
-            headers = Headers([(name, asked.get(name, "")) for name in UPGRADE_HEADERS])
+            headers = Headers(
+                [(name, request_headers.get(name, "")) for name in UPGRADE_HEADERS]
+            )
         except (InvalidHeader, ValueError):
             headers = Headers()
-        response = ServerProtocol(logger=_quiet).accept(Request("/peer", headers))
+        response = ServerProtocol(logger=_websockets_logger).accept(
+            Request("/peer", headers)
+        )
         if response.status_code != 101 or request.transport is None:
             raise HandshakeRefused("expected a WebSocket upgrade")
         response.headers["Server"] = server_name
-        most = limits.MAX_FRAME_BYTES
-        core = ServerProtocol(state=State.OPEN, max_size=most, logger=_quiet)
-        link = Link(core, request.protocol)
+        max_bytes = limits.MAX_FRAME_BYTES
+        core = ServerProtocol(
+            state=State.OPEN, max_size=max_bytes, logger=_websockets_logger
+        )
+        link = WebSocketLink(core, request.protocol)
         link.connection_made(request.transport)
         request.transport.set_protocol(link)
         request.transport.write(response.serialize())
@@ -115,13 +121,15 @@ class Link(asyncio.Protocol):
         context: ssl.SSLContext | None,
         fingerprint: bytes,
         headers: Mapping[str, str],
-    ) -> "tuple[Link, Response]":
+    ) -> "tuple[WebSocketLink, Response]":
         """Connect and request the WebSocket upgrade. The link is open if the response
         has status 101, and closed otherwise. Raises OSError.
         """
         uri = parse_uri(f"{'wss' if context else 'ws'}://{target.endpoint}/peer")
-        core = ClientProtocol(uri, max_size=limits.MAX_FRAME_BYTES, logger=_quiet)
-        link = Link(core)
+        core = ClientProtocol(
+            uri, max_size=limits.MAX_FRAME_BYTES, logger=_websockets_logger
+        )
+        link = WebSocketLink(core)
         await link._connect(target, context)
         try:
             tls = link._transport.get_extra_info("ssl_object")
@@ -131,7 +139,7 @@ class Link(asyncio.Protocol):
             request.headers.update(headers)
             core.send_request(request)
             link._flush()
-            return link, await link._response()
+            return link, await link._read_response()
         finally:
             if core.state is not State.OPEN:
                 link._transport.abort()
@@ -141,12 +149,12 @@ class Link(asyncio.Protocol):
     ) -> None:
         """Try each IP address of the host, splitting the timeout evenly among them."""
         loop = asyncio.get_running_loop()
-        found = await loop.getaddrinfo(
+        addrinfos = await loop.getaddrinfo(
             target.host, target.port, type=socket.SOCK_STREAM
         )
-        for number, (*_, address) in enumerate(found, 1):
+        for number, (*_, address) in enumerate(addrinfos, 1):
             try:
-                async with asyncio.timeout(limits.HANDSHAKE_TIMEOUT_S / len(found)):
+                async with asyncio.timeout(limits.HANDSHAKE_TIMEOUT_S / len(addrinfos)):
                     await loop.create_connection(
                         lambda: self,
                         str(address[0]),
@@ -156,16 +164,16 @@ class Link(asyncio.Protocol):
                     )
                 return
             except OSError:
-                if number == len(found):
+                if number == len(addrinfos):
                     raise
 
-    async def _response(self) -> Response:
+    async def _read_response(self) -> Response:
         arrived = asyncio.Event()
         self.on_read = lambda _: arrived.set()
         while not self._events:
             if self._unparsed:
                 self._parse()
-            elif self.lost.is_set() or self._core.handshake_exc is not None:
+            elif self.disconnected.is_set() or self._core.handshake_exc is not None:
                 raise ConnectionError("no valid response to the upgrade")
             else:
                 await arrived.wait()
@@ -184,17 +192,17 @@ class Link(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._core.state is State.OPEN or self._core.state is State.CONNECTING:
-            self.reads += 1
+            self.read_count += 1
             self._unparsed.append(memoryview(data))
             self.on_read(len(data))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.lost.set()
+        self.disconnected.set()
         if self._core.state is State.CONNECTING:
             self.on_read(0)
-        if self._previous is not None:
-            self._previous.connection_lost(exc)
-            self._previous = None
+        if self._previous_protocol is not None:
+            self._previous_protocol.connection_lost(exc)
+            self._previous_protocol = None
 
     # Receiving
 
@@ -219,9 +227,9 @@ class Link(asyncio.Protocol):
 
     def _parse(self) -> None:
         data = self._unparsed.popleft()
-        if len(data) > PARSED_BYTES:
-            self._unparsed.appendleft(data[PARSED_BYTES:])
-        piece = bytes(data[:PARSED_BYTES])
+        if len(data) > PARSE_CHUNK_BYTES:
+            self._unparsed.appendleft(data[PARSE_CHUNK_BYTES:])
+        piece = bytes(data[:PARSE_CHUNK_BYTES])
         self._core.receive_data(piece)
         self._flush()
         self._events.extend(self._core.events_received())
@@ -233,12 +241,17 @@ class Link(asyncio.Protocol):
             self._watch_progress()
 
     def _watch_progress(self) -> None:
-        least = self._unframed_bytes + limits.SLOW_BYTES_PER_S * limits.SLOW_S
-        later = asyncio.get_running_loop().call_later
-        self._progress_timer = later(limits.SLOW_S, self._check_progress, least)
+        min_bytes = (
+            self._unframed_bytes
+            + limits.MIN_TRANSFER_BYTES_PER_S * limits.TRANSFER_RATE_WINDOW_S
+        )
+        call_later = asyncio.get_running_loop().call_later
+        self._progress_timer = call_later(
+            limits.TRANSFER_RATE_WINDOW_S, self._check_progress, min_bytes
+        )
 
-    def _check_progress(self, least_bytes: float) -> None:
-        if self._unframed_bytes + sum(map(len, self._unparsed)) < least_bytes:
+    def _check_progress(self, min_bytes: float) -> None:
+        if self._unframed_bytes + sum(map(len, self._unparsed)) < min_bytes:
             self._is_too_slow = True
             self.on_read(0)
         elif not self._transport.is_closing():
@@ -292,8 +305,8 @@ class Link(asyncio.Protocol):
         self.on_read = _ignore
         try:
             if self.is_open:
-                words = reason.encode()[:120].decode(errors="ignore")
-                self._core.send_close(CloseCode.GOING_AWAY, words)
+                short_reason = reason.encode()[:120].decode(errors="ignore")
+                self._core.send_close(CloseCode.GOING_AWAY, short_reason)
                 self._flush()
             if timeout_s and not self._transport.is_closing():
                 # Resume reading, because a TLS shutdown waits for the peer's
@@ -302,13 +315,13 @@ class Link(asyncio.Protocol):
                 self._transport.close()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(timeout_s):
-                        await self.lost.wait()
+                        await self.disconnected.wait()
         finally:
-            if not self.lost.is_set():
+            if not self.disconnected.is_set():
                 self._transport.abort()
-            self._release()
+            self._release_buffers()
 
-    def _release(self) -> None:
+    def _release_buffers(self) -> None:
         """Free the connection's buffers explicitly. Reference cycles would otherwise
         keep them until the next garbage collection, which a node runs rarely.
         """
@@ -317,4 +330,4 @@ class Link(asyncio.Protocol):
         self._unparsed.clear()
         self._events.clear()
         self._core.receive_eof()
-        drop_frames(self._core.parser_exc)
+        clear_tracebacks(self._core.parser_exc)

@@ -24,29 +24,29 @@ from typing import Protocol, cast
 
 from aiohttp import web
 
-from chandlery.common.connections import drop_frames, server_tls
+from chandlery.common.connections import clear_tracebacks, wrap_server_tls
 from chandlery.common.ports import (
-    EVERYWHERE,
-    family_of,
-    listen_everywhere,
-    remedy,
-    why_taken,
+    WILDCARD_HOSTS,
+    address_family,
+    bind_error_advice,
+    describe_bind_error,
+    listen_dual_stack,
 )
-from chandlery.node.gossip.records import ip_of
+from chandlery.node.gossip.records import canonical_ip
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.handshake import (
-    AGENT,
-    OTHERS,
-    SPARE,
-    Full,
+    ALTERNATIVE_PEERS_HEADER,
+    SPARE_CONNECTION_TOKEN,
+    USER_AGENT,
     HandshakeRefused,
-    ServerSide,
+    PeerLimitReached,
+    ServerHandshake,
     decode_hello,
     decode_proof,
-    wire_version_of,
+    parse_wire_version,
 )
-from chandlery.node.transport.link import Link
+from chandlery.node.transport.link import WebSocketLink
 from chandlery.node.transport.peer import Peer
 from chandlery.node.transport.settings import MeshError, MeshSettings
 from chandlery.node.transport.throttle import HandshakeThrottle
@@ -61,7 +61,7 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
 
     Bytes are counted before they reach the TLS layer. That layer keeps reading even
     when the application has stopped, so a client could otherwise make the node decrypt
-    unlimited data. After authentication, `admit` removes this wrapper.
+    unlimited data. After authentication, `mark_authenticated` removes this wrapper.
     """
 
     def __init__(
@@ -77,22 +77,22 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
         self._inner = inner
         self._on_end = on_end
         self._buffer = bytearray(limits.MAX_UNAUTHENTICATED_BYTES + 1)
-        self._left = limits.MAX_UNAUTHENTICATED_BYTES
-        self._is_cut = False
+        self._bytes_remaining = limits.MAX_UNAUTHENTICATED_BYTES
+        self._is_aborted = False
         self._transport: asyncio.Transport | None = None
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(
-            limits.HANDSHAKE_TIMEOUT_S, self.cut, "no proof in time"
+            limits.HANDSHAKE_TIMEOUT_S, self.abort, "no proof in time"
         )
 
-    def cut(self, reason: str) -> None:
+    def abort(self, reason: str) -> None:
         """End the connection at any stage; further input is not read."""
         self._end(reason)
-        self._is_cut = True
+        self._is_aborted = True
         if self._transport is not None:
             self._transport.abort()
 
-    def admit(self) -> None:
+    def mark_authenticated(self) -> None:
         """Stop counting the client's bytes, because it has authenticated."""
         self._end()
         if self._transport is not None:
@@ -108,7 +108,7 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
         # uvloop's transports do not subclass asyncio.Transport.
         self._transport = cast("asyncio.Transport", transport)
         self._inner.connection_made(transport)
-        if self._is_cut:
+        if self._is_aborted:
             self._transport.abort()
 
     def get_buffer(self, sizehint: int) -> memoryview:
@@ -117,13 +117,13 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
 
         The buffer has one extra byte, to detect a client that exceeds the allowance.
         """
-        return memoryview(self._buffer)[: self._left + 1]
+        return memoryview(self._buffer)[: self._bytes_remaining + 1]
 
     def buffer_updated(self, nbytes: int) -> None:
         """Count the received bytes and pass them on, or abort if there are too many."""
-        self._left -= nbytes
-        if self._left < 0:
-            self.cut("more bytes than a handshake has")
+        self._bytes_remaining -= nbytes
+        if self._bytes_remaining < 0:
+            self.abort("more bytes than a handshake has")
         elif isinstance(self._inner, asyncio.Protocol):
             self._inner.data_received(bytes(self._buffer[:nbytes]))
         else:
@@ -151,7 +151,7 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
 log = logging.getLogger(__name__)
 
 
-class Gate(Protocol):
+class ListenerCallbacks(Protocol):
     """The methods of the connection manager (`Mesh`) that the listener uses."""
 
     settings: MeshSettings
@@ -180,14 +180,14 @@ class Listener:
         self,
         endpoint: tuple[str, int],
         context: ssl.SSLContext | None,
-        server_side: ServerSide,
-        gate: Gate,
+        server_side: ServerHandshake,
+        gate: ListenerCallbacks,
         run_peer: Callable[[Peer], Awaitable[None]],
     ) -> None:
         self._endpoint = endpoint
         self._context = context
-        self._server_side = server_side
-        self._gate = gate
+        self._handshake = server_side
+        self._mesh = gate
         self._run_peer = run_peer
         self._unauthenticated: dict[object, UnauthenticatedConnection] = {}
         """Unauthenticated connections, keyed by their HTTP protocol, oldest first."""
@@ -197,7 +197,7 @@ class Listener:
         self.port = 0
         """The bound port, or 0 before `start`."""
         self._server = web.Server(
-            self._handle,
+            self._handle_request,
             access_log=None,
             logger=logging.getLogger(f"{__name__}.http"),
             auto_decompress=False,
@@ -217,16 +217,17 @@ class Listener:
         host, port = self._endpoint
         try:
             backlog = rate_limits.MAX_ACCEPTS_PER_S
-            if host in EVERYWHERE:
-                self._socket = listen_everywhere(port, backlog)
+            if host in WILDCARD_HOSTS:
+                self._socket = listen_dual_stack(port, backlog)
             else:
                 self._socket = socket.create_server(
-                    (host, port), family=family_of(host), backlog=backlog
+                    (host, port), family=address_family(host), backlog=backlog
                 )
         except OSError as error:
             raise MeshError(
-                f"cannot listen for peers on {host}:{port} ({why_taken(error)}): "
-                + remedy(error, "stop what uses the port, or set p2p.port")
+                f"cannot listen for peers on {host}:{port} "
+                f"({describe_bind_error(error)}): "
+                + bind_error_advice(error, "stop what uses the port, or set p2p.port")
             ) from error
         self._socket.setblocking(False)
         # Limit SYN-ACK retransmissions on Linux. Other systems keep their default.
@@ -248,7 +249,7 @@ class Listener:
         await asyncio.gather(self._accepting, return_exceptions=True)
         self._socket.close()
         for connection in list(self._unauthenticated.values()):
-            connection.cut("")
+            connection.abort("")
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -265,7 +266,7 @@ class Listener:
                 log.warning("accepting a connection failed: %s", error)
                 await asyncio.sleep(limits.ACCEPT_RETRY_S)
                 continue
-            address = ip_of(str(peer_name[0])) or str(peer_name[0])
+            address = canonical_ip(str(peer_name[0])) or str(peer_name[0])
             accepted += 1
             if (
                 self._throttle.add(raw, address)
@@ -280,13 +281,13 @@ class Listener:
         task.add_done_callback(self._tasks.discard)
 
     def _on_expired(self, address: str) -> None:
-        self._gate.on_refused(address, HandshakeRefused("it connects too often"))
+        self._mesh.on_refused(address, HandshakeRefused("it connects too often"))
 
     async def _connect(self, raw: socket.socket, address: str) -> None:
         """Run the TLS handshake on an accepted socket, and then pass the connection to
         the HTTP server.
         """
-        self._make_room(address)
+        self._evict_unauthenticated(address)
         loop = asyncio.get_running_loop()
         http = self._server()
         secured: asyncio.Future[None] = loop.create_future()
@@ -294,50 +295,56 @@ class Listener:
         if self._context is None:
             secured.set_result(None)
         else:
-            inner = server_tls(http, self._context, secured, limits.CLOSE_TIMEOUT_S)
+            inner = wrap_server_tls(
+                http, self._context, secured, limits.CLOSE_TIMEOUT_S
+            )
         connection = UnauthenticatedConnection(
-            address, inner, lambda reason: self._forget(http, reason)
+            address, inner, lambda reason: self._remove_unauthenticated(http, reason)
         )
         self._unauthenticated[http] = connection
         try:
             await loop.connect_accepted_socket(lambda: connection, raw)
             await secured
         except (OSError, ssl.SSLError) as error:
-            drop_frames(error)
-            connection.cut(f"no TLS: {type(error).__name__}")
+            clear_tracebacks(error)
+            connection.abort(f"no TLS: {type(error).__name__}")
 
-    def _forget(self, http: object, reason: str) -> None:
+    def _remove_unauthenticated(self, http: object, reason: str) -> None:
         """Remove a connection from the table of unauthenticated connections. If
         `reason` is not empty, count the connection as refused for that reason.
         """
         connection = self._unauthenticated.pop(http, None)
         if connection is not None and reason:
-            self._gate.on_refused(connection.address, HandshakeRefused(reason))
+            self._mesh.on_refused(connection.address, HandshakeRefused(reason))
 
-    def _make_room(self, address: str) -> None:
+    def _evict_unauthenticated(self, address: str) -> None:
         """Close the oldest unauthenticated connection if a limit has been reached,
         either the limit for this source address or the overall limit.
         """
         waiting = list(self._unauthenticated.values())
-        same = [connection for connection in waiting if connection.address == address]
-        if len(same) >= limits.MAX_UNAUTHENTICATED_PER_ADDRESS:
-            same[0].cut("a newer one took its place")
+        same_address = [
+            connection for connection in waiting if connection.address == address
+        ]
+        if len(same_address) >= limits.MAX_UNAUTHENTICATED_PER_ADDRESS:
+            same_address[0].abort("a newer one took its place")
         elif len(waiting) >= limits.MAX_UNAUTHENTICATED:
-            waiting[0].cut("a newer one took its place")
+            waiting[0].abort("a newer one took its place")
 
-    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _handle_request(self, request: web.BaseRequest) -> web.StreamResponse:
         connection = self._unauthenticated.get(request.protocol)
         if connection is None:
-            return _refusal(HandshakeRefused("one connection, one peer"))
+            return _refusal_response(HandshakeRefused("one connection, one peer"))
         try:
             if request.method == "POST" and request.path == "/hello":
-                return await self._hello(request)
+                return await self._handle_hello(request)
             if request.method == "GET" and request.path == "/peer":
-                return await self._upgrade(request, connection)
+                return await self._handle_upgrade(request, connection)
             raise HandshakeRefused("this port is for peers; JSON-RPC has its own")
         except (ConnectionError, asyncio.IncompleteReadError):
-            gone = HandshakeRefused("it hung up in the middle", is_permanent=False)
-            return self._refuse(connection, gone)
+            disconnect_error = HandshakeRefused(
+                "it hung up in the middle", is_permanent=False
+            )
+            return self._refuse(connection, disconnect_error)
         except HandshakeRefused as error:
             # Do not store the exception in a variable that outlives this block. Its
             # traceback would form a reference cycle that keeps the connection's buffers
@@ -347,62 +354,64 @@ class Listener:
     def _refuse(
         self, connection: UnauthenticatedConnection, refusal: HandshakeRefused
     ) -> web.Response:
-        self._gate.on_refused(connection.address, refusal)
-        return _refusal(refusal)
+        self._mesh.on_refused(connection.address, refusal)
+        return _refusal_response(refusal)
 
-    async def _hello(self, request: web.BaseRequest) -> web.Response:
+    async def _handle_hello(self, request: web.BaseRequest) -> web.Response:
         length = request.content_length
         if length is None or length > limits.MAX_HELLO_BYTES:
-            most = limits.MAX_HELLO_BYTES
-            raise HandshakeRefused(f"a hello has at most {most} bytes")
+            max_bytes = limits.MAX_HELLO_BYTES
+            raise HandshakeRefused(f"a hello has at most {max_bytes} bytes")
         body = await request.content.readexactly(length) if length else b""
         hello = decode_hello(body)
-        self._server_side.validate(hello)
-        self._gate.validate_member(hello.address)
-        challenge = self._server_side.challenge(hello, _now_ms())
+        self._handshake.validate(hello)
+        self._mesh.validate_member(hello.address)
+        challenge = self._handshake.challenge(hello, _now_ms())
         response = web.Response(body=challenge.encode())
         response.force_close()
         return response
 
-    async def _upgrade(
+    async def _handle_upgrade(
         self, request: web.BaseRequest, connection: UnauthenticatedConnection
     ) -> web.StreamResponse:
         proof = decode_proof(request.headers.get("Authorization", ""))
-        self._gate.validate_member(proof.hello.address)
-        address = self._server_side.verify(proof, _now_ms())
+        self._mesh.validate_member(proof.hello.address)
+        address = self._handshake.verify(proof, _now_ms())
         agent = request.headers.get("User-Agent", "")
-        self._gate.validate_inbound(address, SPARE in agent.split())
-        connection.admit()
+        self._mesh.validate_inbound(address, SPARE_CONNECTION_TOKEN in agent.split())
+        connection.mark_authenticated()
         try:
-            link = Link.accept(request, self._gate.settings.agent or AGENT)
+            link = WebSocketLink.accept(
+                request, self._mesh.settings.agent or USER_AGENT
+            )
         except HandshakeRefused:
-            connection.cut("")
+            connection.abort("")
             raise
         self._throttle.on_authenticated(connection.address)
-        peer = Peer(address, connection.address, True, link, wire_version_of(agent))
+        peer = Peer(address, connection.address, True, link, parse_wire_version(agent))
         began_s = time.monotonic()
         try:
             await self._run_peer(peer)
         finally:
             if time.monotonic() - began_s < limits.EARLY_DISCONNECT_S:
                 bucket = self._throttle.buckets[connection.address]
-                bucket.spend(rate_limits.EARLY_DISCONNECT_COST)
+                bucket.take_with_overdraft(rate_limits.EARLY_DISCONNECT_COST)
             # Abort the socket. Otherwise the TLS layer would keep reading from it until
             # the peer sends a close_notify.
-            connection.cut("")
+            connection.abort("")
         # aiohttp requires a response, but the connection has ended, so it is never
         # sent.
         return web.Response()
 
 
-def _refusal(refusal: HandshakeRefused) -> web.Response:
+def _refusal_response(refusal: HandshakeRefused) -> web.Response:
     status = 403 if refusal.is_permanent else 409
     text = str(refusal)[: limits.MAX_REFUSAL_BYTES]
     response = web.Response(status=status, text=text)
     # Answer 503 instead of 409, because clients retry immediately after a 409.
-    if isinstance(refusal, Full):
+    if isinstance(refusal, PeerLimitReached):
         response.set_status(503)
-        response.headers[OTHERS] = " ".join(refusal.others)
+        response.headers[ALTERNATIVE_PEERS_HEADER] = " ".join(refusal.others)
     response.force_close()
     return response
 

@@ -4,7 +4,8 @@ The class `Mesh` implements the `node.driver.ports.Network` interface. Use it on
 single event loop, in this order:
 
 1. Construct it. The constructor reads the TLS certificate.
-2. Call `admit` with the validators' addresses. Until then, only the permitted
+2. Call `set_allowed_validators` with the validators' addresses. Until then, only the
+permitted
    non-validators (observers) may connect.
 3. Await `start`, which binds the port and dials peers in the background. If `p2p.port`
    is 0, the system chooses the port, and `Mesh.port` returns it.
@@ -56,40 +57,43 @@ from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.admission import (
     FollowerSlots,
     PeerAdmission,
-    endpoints_of,
+    peer_endpoints,
 )
-from chandlery.node.transport.certificates import fingerprint_of, server_context
+from chandlery.node.transport.certificates import (
+    certificate_fingerprint,
+    server_context,
+)
 from chandlery.node.transport.dialer import Dialer
 from chandlery.node.transport.frames import (
-    LANES,
-    SINCE,
-    ConsensusIntake,
+    FRAME_PRIORITIES,
+    MIN_WIRE_VERSIONS,
     FrameError,
     FramePriority,
+    PeerConsensusDecoder,
     claimed_height,
     decode,
     encode,
-    pass_over,
+    skip_consensus,
 )
 from chandlery.node.transport.handshake import (
     ChainIdentity,
     HandshakeRefused,
-    ServerSide,
+    ServerHandshake,
 )
-from chandlery.node.transport.limits import MAX_LOGGED
+from chandlery.node.transport.limits import MAX_LOGGED_REFUSALS
 from chandlery.node.transport.listener import Listener
 from chandlery.node.transport.peer import Peer
 from chandlery.node.transport.routes import RouteFile
 from chandlery.node.transport.settings import DialTarget, MeshSettings
 
-_VALUE = re.compile(r"0x[0-9a-fA-F]+|\b\d[\d.,:]*")
+_VARIABLE_PART_PATTERN = re.compile(r"0x[0-9a-fA-F]+|\b\d[\d.,:]*")
 
 
-def kind_of(reason: str) -> str:
+def metric_label(reason: str) -> str:
     """Turn an error message into a metric label by removing its details and numbers, so
     that the number of distinct labels stays small.
     """
-    return _VALUE.sub("N", reason.partition(": ")[0])
+    return _VARIABLE_PART_PATTERN.sub("N", reason.partition(": ")[0])
 
 
 class MeshCounters:
@@ -103,9 +107,9 @@ class MeshCounters:
         self.bytes_sent: Counter[str] = Counter()
         self.bytes_received: Counter[str] = Counter()
         self.refusals: Counter[str] = Counter()
-        self._told: dict[tuple[str, str], None] = {}
+        self._logged_refusals: dict[tuple[str, str], None] = {}
 
-    def sent(self, message: WireMessage, size: int, copies: int) -> None:
+    def record_sent(self, message: WireMessage, size: int, copies: int) -> None:
         """Count an outgoing message. `copies` is the number of peers for which it was
         queued.
         """
@@ -113,25 +117,25 @@ class MeshCounters:
         self.messages_sent[kind] += copies
         self.bytes_sent[kind] += size * copies
 
-    def received(self, message: WireMessage, size: int) -> None:
+    def record_received(self, message: WireMessage, size: int) -> None:
         """Count a received message."""
         kind = type(message).__name__
         self.messages_received[kind] += 1
         self.bytes_received[kind] += size
 
-    def refused(self, kind: str, details: str = "") -> bool:
+    def record_refusal(self, kind: str, details: str = "") -> bool:
         """Count a refused connection or a peer's misbehaviour under the label `kind`.
         Return True if this `kind` and `details` have not been seen before and should be
         logged.
         """
-        if kind not in self.refusals and len(self.refusals) >= MAX_LOGGED:
+        if kind not in self.refusals and len(self.refusals) >= MAX_LOGGED_REFUSALS:
             kind = details = "other"
         self.refusals[kind] += 1
-        if (kind, details) in self._told:
+        if (kind, details) in self._logged_refusals:
             return False
-        if len(self._told) > MAX_LOGGED:
-            del self._told[next(iter(self._told))]
-        self._told[kind, details] = None
+        if len(self._logged_refusals) > MAX_LOGGED_REFUSALS:
+            del self._logged_refusals[next(iter(self._logged_refusals))]
+        self._logged_refusals[kind, details] = None
         return True
 
     def families(self) -> dict[str, dict[str, int]]:
@@ -145,7 +149,7 @@ class MeshCounters:
         }
 
 
-class Recurrence:
+class RecurrenceDetector:
     """Detects when an event, such as a replaced connection, happens repeatedly for the
     same peer.
     """
@@ -153,24 +157,26 @@ class Recurrence:
     def __init__(self) -> None:
         self.at_s: dict[Address, deque[float]] = {}
 
-    def note(self, address: Address) -> None:
+    def record(self, address: Address) -> None:
         """Record that the event happened for this peer. Forget the peers for which it
-        has not happened within CONTESTED_S seconds.
+        has not happened within DUPLICATE_KEY_WINDOW_S seconds.
         """
         now_s, recent = time.monotonic(), self.at_s
-        for other in [a for a in recent if now_s - recent[a][-1] > limits.CONTESTED_S]:
+        for other in [
+            a for a in recent if now_s - recent[a][-1] > limits.DUPLICATE_KEY_WINDOW_S
+        ]:
             del recent[other]
-        most = limits.CONTESTED_REPLACEMENTS
-        recent.setdefault(address, deque(maxlen=most)).append(now_s)
+        max_replacements = limits.DUPLICATE_KEY_REPLACEMENTS
+        recent.setdefault(address, deque(maxlen=max_replacements)).append(now_s)
 
-    def is_often(self, address: Address) -> bool:
-        """Return whether this peer has at least CONTESTED_REPLACEMENTS events, recorded
-        with `note`, in the last CONTESTED_S seconds.
+    def is_frequent(self, address: Address) -> bool:
+        """Return whether this peer has at least DUPLICATE_KEY_REPLACEMENTS events,
+        recorded with `record`, in the last DUPLICATE_KEY_WINDOW_S seconds.
         """
         now_s = time.monotonic()
         times_s = self.at_s.get(address, ())
-        recent = sum(now_s - at_s < limits.CONTESTED_S for at_s in times_s)
-        return recent >= limits.CONTESTED_REPLACEMENTS
+        recent = sum(now_s - at_s < limits.DUPLICATE_KEY_WINDOW_S for at_s in times_s)
+        return recent >= limits.DUPLICATE_KEY_REPLACEMENTS
 
 
 INVITATIONS_POLL_S = 1.0
@@ -178,7 +184,9 @@ INVITATIONS_POLL_S = 1.0
 invited and revoked peers.
 """
 
-NO_ENDPOINT = "it announces no endpoint: its owner must set [p2p] address in node.toml"
+NO_ENDPOINT_REASON = (
+    "it announces no endpoint: its owner must set [p2p] address in node.toml"
+)
 
 log = logging.getLogger(__name__)
 
@@ -220,39 +228,39 @@ class Mesh:
         `revoked` returns those whose invitation was withdrawn. Both are called for
         every inbound handshake and once a second.
         """
-        self.settings = MeshSettings.of(config, signer.address)
-        self.count = MeshCounters()
+        self.settings = MeshSettings.from_config(config, signer.address)
+        self.metrics = MeshCounters()
         self._signer = signer
         self._domain = SigningDomain(genesis.chain_id, genesis.digest)
         self._verifier = verifier or Secp256k1Verifier()
-        self._votes = VoteDecoder(self._domain, self._verifier)
+        self._vote_decoder = VoteDecoder(self._domain, self._verifier)
         is_open = genesis.consensus.open_to_followers
         self._admission = PeerAdmission(self.settings.observers, is_open)
         self._invited, self._revoked = invited, revoked
         self._routes = RouteFile(config.routes)
-        self._poll: asyncio.TimerHandle | None = None
+        self._poll_timer: asyncio.TimerHandle | None = None
         self._peers: dict[Address, Peer] = {}
         self._own_height = 0
-        self.book = AddressBook()
+        self.address_book = AddressBook()
         """The endpoints that other nodes have announced.
         `node.driver.links.PeerExchange` adds the entries.
         """
-        self.book.on_change = self._on_known
+        self.address_book.on_change = self._dial_known_members
         block_period_s = genesis.consensus.empty_block_period_ms / 1000
         self.slots = FollowerSlots(
-            *(signer.address, self.settings, self._admission, self.book),
+            *(signer.address, self.settings, self._admission, self.address_book),
             *(self._peers, block_period_s),
         )
         self._changed = asyncio.Event()
-        self._replaced = Recurrence()
-        self._cut_short = Recurrence()
+        self._replacements = RecurrenceDetector()
+        self._early_disconnects = RecurrenceDetector()
         self._dial_failures: dict[Address, str] = {}
         self._inbox: Inbox | None = None
         tls = self.settings.tls
-        identity = ChainIdentity.of(genesis, tls)
+        identity = ChainIdentity.from_genesis(genesis, tls)
         context = server_context(tls_directory) if tls else None
-        fingerprint = fingerprint_of(tls_directory) if tls else os.urandom(32)
-        server_side = ServerSide(
+        fingerprint = certificate_fingerprint(tls_directory) if tls else os.urandom(32)
+        server_side = ServerHandshake(
             identity, signer, self._verifier, fingerprint, os.urandom(32)
         )
         endpoint = (self.settings.host, self.settings.port)
@@ -281,14 +289,14 @@ class Mesh:
         await self._listener.start()
         self._poll_invitations()
         self._dialer.start(self.settings.targets)
-        self._on_known()
+        self._dial_known_members()
 
     async def stop(self) -> None:
         """Close all connections and stop all tasks."""
-        if self._poll is not None:
-            self._poll.cancel()
+        if self._poll_timer is not None:
+            self._poll_timer.cancel()
         for peer in list(self._peers.values()):
-            peer.end("the node stops")
+            peer.disconnect("the node stops")
         await self._dialer.stop()
         await self._listener.stop()
         self._inbox = None
@@ -302,7 +310,7 @@ class Mesh:
 
     def broadcast(self, message: WireMessage) -> None:
         if isinstance(message, ProposalMessage):
-            self._votes.expect(message.signed.payload)
+            self._vote_decoder.precache_votes(message.signed.payload)
         elif isinstance(message, Status):
             self._own_height = message.height
         if self._peers:
@@ -325,27 +333,33 @@ class Mesh:
         """Return diagnostic details for each peer that is connected, could not be
         dialled, or appears to share its key with another node.
         """
-        found = {}
-        for address in {**self._peers, **self._dial_failures, **self._replaced.at_s}:
+        details = {}
+        for address in {
+            **self._peers,
+            **self._dial_failures,
+            **self._replacements.at_s,
+        }:
             peer = self._peers.get(address)
             ahead_ms = peer.clock_ahead_ms if peer else None
-            found[address] = PeerDetails(
+            details[address] = PeerDetails(
                 version=peer.version if peer else "",
                 clock_ahead_s=None if ahead_ms is None else ahead_ms / 1000,
                 round_trip_ms=peer.round_trip_ms if peer else None,
                 round_trips_ms=self._reported_rtts(peer) if peer else {},
-                is_doubled=self._replaced.is_often(address),
+                is_doubled=self._replacements.is_frequent(address),
                 unreachable="" if peer else self._dial_failures.get(address, ""),
             )
-        listed = {target.address for target in self.settings.targets}
-        for address in self._admission.members - listed - {self._signer.address}:
-            if address not in found and not self.book.get(address, RecordKind.PEERS):
-                found[address] = PeerDetails(unreachable=NO_ENDPOINT)
-        if any(map(self._cut_short.is_often, self._cut_short.at_s)):
-            found[self._signer.address] = PeerDetails(is_doubled=True)
-        return found
+        configured = {target.address for target in self.settings.targets}
+        for address in self._admission.members - configured - {self._signer.address}:
+            if address not in details and not self.address_book.get(
+                address, RecordKind.PEERS
+            ):
+                details[address] = PeerDetails(unreachable=NO_ENDPOINT_REASON)
+        if any(map(self._early_disconnects.is_frequent, self._early_disconnects.at_s)):
+            details[self._signer.address] = PeerDetails(is_doubled=True)
+        return details
 
-    def _trips(self) -> dict[str, int]:
+    def _member_rtts(self) -> dict[str, int]:
         """Return this node's round-trip times to the connected validators and
         candidates, keyed by the first 8 hex digits of their addresses.
         """
@@ -356,42 +370,44 @@ class Mesh:
             if peer is not None and peer.round_trip_ms is not None
         }
 
-    def _reported_rtts(self, teller: Peer) -> dict[Address, int]:
-        told = teller.reported_rtts_ms
+    def _reported_rtts(self, reporter: Peer) -> dict[Address, int]:
+        rtts_ms = reporter.reported_rtts_ms
         members = {a.hex()[:8]: a for a in self._admission.members}
-        return {members[who]: ms for who, ms in told.items() if who in members}
+        return {members[who]: ms for who, ms in rtts_ms.items() if who in members}
 
     def report(self, peer: Address, reason: str) -> None:
         self._penalize(peer, rate_limits.REPORT_PENALTY, reason)
 
-    def admit(self, validators: Sequence[Address]) -> None:
+    def set_allowed_validators(self, validators: Sequence[Address]) -> None:
         self._admission.set_members(validators)
-        self._admission.invite(self._invited(), self._revoked())
+        self._admission.set_invitations(self._invited(), self._revoked())
         for peer in list(self._peers.values()):
             peer.is_inbound_follower = self._is_inbound_follower(peer)
         self._remove_unwanted("not a validator any more")
-        self._on_known()
+        self._dial_known_members()
 
     def _poll_invitations(self) -> None:
         """Reload the operator's lists of invited and revoked peers and the routes, and
         schedule the next reload.
         """
         self._read_invitations()
-        for peer in self._routes.bypassing(self._peers):
-            self._remove(peer, "its route has changed")
+        for peer in self._routes.peers_off_route(self._peers):
+            self._remove_peer(peer, "its route has changed")
         loop = asyncio.get_running_loop()
-        self._poll = loop.call_later(INVITATIONS_POLL_S, self._poll_invitations)
+        self._poll_timer = loop.call_later(INVITATIONS_POLL_S, self._poll_invitations)
 
     def _read_invitations(self) -> None:
-        if self._admission.invite(self._invited(), self._revoked()):
+        if self._admission.set_invitations(self._invited(), self._revoked()):
             self._remove_unwanted("its invitation was withdrawn")
-            self._notify()
+            self._notify_changed()
 
     def _remove_unwanted(self, reason: str) -> None:
         for peer in list(self._peers.values()):
-            dialled_well = not peer.inbound and self._admission.may_dial(peer.address)
-            if not (dialled_well or self._admission.may_connect(peer.address)):
-                self._remove(peer, reason)
+            is_wanted_outbound = not peer.inbound and self._admission.may_dial(
+                peer.address
+            )
+            if not (is_wanted_outbound or self._admission.may_connect(peer.address)):
+                self._remove_peer(peer, reason)
 
     def on_wasted(self, peer: Address, transactions: int) -> None:
         """Slow down a peer that sent transactions that the pool refused.
@@ -400,11 +416,11 @@ class Mesh:
         inbound non-validator peers have that limit.
         """
         if connected := self._peers.get(peer):
-            connected.charge_burst(transactions * rate_limits.REFUSED_COST)
+            connected.charge_burst(transactions * rate_limits.REFUSED_TRANSACTION_COST)
 
     def counters(self) -> dict[str, dict[str, int]]:
         """Return message and byte counts by kind, named as in `node.metrics`."""
-        return self.count.families()
+        return self.metrics.families()
 
     # --- Callbacks for `Listener` and `Dialer` ---
 
@@ -418,7 +434,7 @@ class Mesh:
                 f"0x{address.hex()} is no validator, candidate or observer here",
                 kind="no validator, candidate or observer",
             )
-        if self._admission.ban_left_ms(address, _now_ms()):
+        if self._admission.ban_remaining_ms(address, _now_ms()):
             text = f"0x{address.hex()} is banned for a while"
             raise HandshakeRefused(text, kind="banned")
 
@@ -428,7 +444,7 @@ class Mesh:
         """
         current = self._peers.get(address)
         if current is None:
-            self.slots.validate(address, is_spare, time.monotonic())
+            self.slots.reserve_slot(address, is_spare, time.monotonic())
         elif not self._is_preferred(address, True, current):
             raise HandshakeRefused("connected already", is_permanent=False)
 
@@ -436,70 +452,74 @@ class Mesh:
         """Count a refused inbound connection. Log a permanent refusal the first time
         that its kind occurs.
         """
-        if self.count.refused(refusal.kind) and refusal.is_permanent:
+        if self.metrics.record_refusal(refusal.kind) and refusal.is_permanent:
             log.warning("refused a connection from %s: %s", who, str(refusal))
 
-    async def wait_wanted(self, address: Address) -> None:
+    async def wait_until_dialable(self, address: Address) -> None:
         """Wait until the peer may be dialled and is not already connected."""
 
         while True:
-            is_there = address in self._peers or not self._admission.may_dial(address)
-            if is_there or self.slots.spares(address, time.monotonic()):
-                await self._until_changed()
-            elif left_ms := self._admission.ban_left_ms(address, _now_ms()):
+            is_resolved = address in self._peers or not self._admission.may_dial(
+                address
+            )
+            if is_resolved or self.slots.is_dial_unneeded(address, time.monotonic()):
+                await self._wait_for_change()
+            elif left_ms := self._admission.ban_remaining_ms(address, _now_ms()):
                 await asyncio.sleep(left_ms / 1000)
             else:
                 return
 
-    async def next_server(self) -> DialTarget:
+    async def next_extra_target(self) -> DialTarget:
         """Wait until this node needs an extra outbound connection, and return the node
         to dial. Only non-validators dial nodes beyond their configured peers in this
         way.
         """
-        while (found := self.slots.next_server(time.monotonic())) is None:
-            await self._until_changed()
-        return found
+        while (server := self.slots.next_extra_target(time.monotonic())) is None:
+            await self._wait_for_change()
+        return server
 
     def endpoints(self, target: DialTarget) -> list[DialTarget]:
         """Return the peer's known endpoints, in the order in which to try them."""
-        return self._routes.endpoints(target.address) or endpoints_of(self.book, target)
+        return self._routes.endpoints(target.address) or peer_endpoints(
+            self.address_book, target
+        )
 
-    def on_full(self, target: DialTarget, others: list[str]) -> None:
+    def on_peer_full(self, target: DialTarget, others: list[str]) -> None:
         """Handle a refusal by a peer that has reached its connection limit. `others`
         lists the nodes that the peer suggests dialling instead.
         """
-        self.slots.on_offers(target, others)
+        self.slots.on_suggested_peers(target, others)
         self.on_dial_failed(target, "it has no free slot for another follower", "full")
-        self._notify()
+        self._notify_changed()
 
     def on_dial_failed(self, target: DialTarget, reason: str, kind: str) -> None:
         """Count a failed attempt to dial a peer. Log each reason only once per peer."""
         text = f"0x{target.address.hex()} at {target.endpoint}: {reason}"
         self._dial_failures[target.address] = f"{target.endpoint}: {reason}"
-        if self.count.refused(f"cannot connect: {kind}", text):
+        if self.metrics.record_refusal(f"cannot connect: {kind}", text):
             log.warning("cannot connect to %s", text)
 
     # Peers
 
     async def _run_peer(self, peer: Peer) -> None:
         """Register a connection and serve it until it ends."""
-        if not self._adopt(peer):
-            peer.end("connected already")
-        intake = ConsensusIntake(
-            peer.address, self._domain, self._verifier, self._votes
+        if not self._register_peer(peer):
+            peer.disconnect("connected already")
+        intake = PeerConsensusDecoder(
+            peer.address, self._domain, self._verifier, self._vote_decoder
         )
-        peer.trips_to_tell = self._trips
+        peer.rtts_to_report = self._member_rtts
         reason, began_s = "the node stops", time.monotonic()
         try:
             reason = await peer.run(partial(self._on_data, peer, intake))
             if (
-                not peer.ended_by
+                not peer.close_reason
                 and time.monotonic() - began_s < limits.EARLY_DISCONNECT_S
             ):
                 # The peer closed the connection almost immediately. Repeated early
                 # closes suggest that another node connects to the peer with this node's
                 # key.
-                self._cut_short.note(peer.address)
+                self._early_disconnects.record(peer.address)
         except FrameError as error:
             reason = str(error)
             self._penalize(peer.address, rate_limits.FRAME_PENALTY, reason)
@@ -509,10 +529,10 @@ class Mesh:
             reason = "a fault of this node"
             log.exception("serving a peer failed")
         finally:
-            self._remove(peer, reason)
+            self._remove_peer(peer, reason)
             await peer.close()
 
-    def _adopt(self, peer: Peer) -> bool:
+    def _register_peer(self, peer: Peer) -> bool:
         if self._admission.is_revoked(
             peer.address
         ):  # The operator revoked this peer's invitation during the handshake.
@@ -521,8 +541,8 @@ class Mesh:
         if current is not None:
             if not self._is_preferred(peer.address, peer.inbound, current):
                 return False
-            self._remove(current, "replaced by a newer connection")
-            self._replaced.note(peer.address)
+            self._remove_peer(current, "replaced by a newer connection")
+            self._replacements.record(peer.address)
         self._peers[peer.address] = peer
         peer.is_inbound_follower = self._is_inbound_follower(peer)
         self._dial_failures.pop(peer.address, None)
@@ -531,7 +551,7 @@ class Mesh:
             len(self._peers),
             extra={"peer": f"0x{peer.address.hex()}"},
         )
-        self._notify()
+        self._notify_changed()
         if self._inbox is not None:
             self._inbox.on_connected(peer.address)
         return True
@@ -539,28 +559,31 @@ class Mesh:
     def _is_inbound_follower(self, peer: Peer) -> bool:
         return peer.inbound and not self._admission.is_member(peer.address)
 
-    def _on_known(self) -> None:
+    def _dial_known_members(self) -> None:
         """Start dialling the validators and candidates whose endpoints are known.
 
         This is called when the validator set or the known endpoints change.
         """
         if self._inbox is not None:
             for address in sorted(self._admission.members - {self._signer.address}):
-                if self.book.get(address, RecordKind.PEERS) and not self.slots.follows:
-                    self._dialer.aim(DialTarget(address, "", 0))
-        self._notify()
+                if (
+                    self.address_book.get(address, RecordKind.PEERS)
+                    and not self.slots.is_follower
+                ):
+                    self._dialer.add_target(DialTarget(address, "", 0))
+        self._notify_changed()
 
-    async def _until_changed(self) -> None:
+    async def _wait_for_change(self) -> None:
         """Wait until the connected peers or the validator set change.
 
         A non-validator waits at most a second, because its choice of peers to dial also
         depends on timeouts.
         """
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(1 if self.slots.follows else None):
+            async with asyncio.timeout(1 if self.slots.is_follower else None):
                 await self._changed.wait()
 
-    def _notify(self) -> None:
+    def _notify_changed(self) -> None:
         """Wake all tasks waiting for a change of peers or membership."""
         self._changed.set()
         self._changed = asyncio.Event()
@@ -571,8 +594,8 @@ class Mesh:
             return True
         return inbound == (address < self._signer.address)
 
-    def _remove(self, peer: Peer, reason: str) -> None:
-        peer.end(reason)
+    def _remove_peer(self, peer: Peer, reason: str) -> None:
+        peer.disconnect(reason)
         if self._peers.get(peer.address) is not peer:
             return
         del self._peers[peer.address]
@@ -582,12 +605,12 @@ class Mesh:
             len(self._peers),
             extra={"peer": f"0x{peer.address.hex()}"},
         )
-        self._notify()
+        self._notify_changed()
         if self._inbox is not None:
             self._inbox.on_disconnected(peer.address)
 
     def _on_data(
-        self, peer: Peer, intake: ConsensusIntake, data: bytes
+        self, peer: Peer, intake: PeerConsensusDecoder, data: bytes
     ) -> Iterator[int]:
         """Decode one WebSocket message and deliver its frames. Yield each frame's cost
         in rate limit tokens.
@@ -598,7 +621,7 @@ class Mesh:
         the missing blocks.
         """
         for item in decode(
-            data, pass_over if peer.is_inbound_follower else intake.decode
+            data, skip_consensus if peer.is_inbound_follower else intake.decode
         ):
             inbox = self._inbox_for(peer)
             if inbox is None:
@@ -607,29 +630,31 @@ class Mesh:
             if message is None:
                 yield item.cost
                 continue
-            self.count.received(message, item.size)
+            self.metrics.record_received(message, item.size)
             peer.height = claimed_height(peer.height, peer.address, message)
             if isinstance(message, Status):
                 # A peer's height counts as progress only while blocks follow it.
                 height = min(message.height, self._own_height + 1)
                 self.slots.on_height(height, time.monotonic())
             if peer.is_inbound_follower and isinstance(message, TransactionBatch):
-                yield from self._in_parts(peer, message.transactions)
+                yield from self._deliver_in_chunks(peer, message.transactions)
             else:
                 inbox.on_message(peer.address, message)
             yield item.cost
 
-    def _in_parts(self, peer: Peer, raws: tuple[bytes, ...]) -> Iterator[int]:
+    def _deliver_in_chunks(
+        self, peer: Peer, raw_txs: tuple[bytes, ...]
+    ) -> Iterator[int]:
         """Deliver a peer's transaction batch in chunks. Yield after each chunk, so that
         the caller can pause if the peer exceeds its rate limit.
         """
-        for at in range(0, len(raws), rate_limits.TRANSACTIONS_PER_CHUNK):
+        for offset in range(0, len(raw_txs), rate_limits.TRANSACTIONS_PER_CHUNK):
             inbox = self._inbox_for(peer)
             if inbox is None:
                 break
-            part = raws[at : at + rate_limits.TRANSACTIONS_PER_CHUNK]
+            part = raw_txs[offset : offset + rate_limits.TRANSACTIONS_PER_CHUNK]
             inbox.on_message(peer.address, TransactionBatch(part))
-            peer.charge_burst(len(part) / rate_limits.TRANSACTIONS_PER_COST)
+            peer.charge_burst(len(part) / rate_limits.TRANSACTIONS_PER_TOKEN)
             yield 0
 
     def _inbox_for(self, peer: Peer) -> Inbox | None:
@@ -642,25 +667,27 @@ class Mesh:
         """Queue a message for the given peers, skipping those whose protocol version is
         too old for the message's type.
         """
-        if since := SINCE.get(type(message)):
+        if since := MIN_WIRE_VERSIONS.get(type(message)):
             peers = [peer for peer in peers if peer.wire_version >= since]
         frame = encode(message)
-        lane = LANES.get(type(message), FramePriority.NORMAL)
-        copies = sum([peer.enqueue(frame, lane) for peer in peers])
-        self.count.sent(message, len(frame), copies)
+        priority = FRAME_PRIORITIES.get(type(message), FramePriority.NORMAL)
+        copies = sum([peer.enqueue(frame, priority) for peer in peers])
+        self.metrics.record_sent(message, len(frame), copies)
 
     def _penalize(self, address: Address, points: int, reason: str) -> None:
-        who = f"0x{address.hex()}"
-        if self.count.refused(kind_of(reason), f"{who}: {reason}"):
-            log.warning("misbehaviour: %s", reason, extra={"peer": who})
+        peer_label = f"0x{address.hex()}"
+        if self.metrics.record_refusal(metric_label(reason), f"{peer_label}: {reason}"):
+            log.warning("misbehaviour: %s", reason, extra={"peer": peer_label})
         if self._admission.penalize(address, points, _now_ms()):
             log.warning(
-                "banned for %d s", rate_limits.BAN_MS // 1000, extra={"peer": who}
+                "banned for %d s",
+                rate_limits.BAN_DURATION_MS // 1000,
+                extra={"peer": peer_label},
             )
             peer = self._peers.get(address)
             if peer is not None:
                 peer.close_timeout_s = 0.0
-                self._remove(peer, f"banned: {reason}")
+                self._remove_peer(peer, f"banned: {reason}")
 
 
 def _now_ms() -> int:

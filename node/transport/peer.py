@@ -29,18 +29,18 @@ from chandlery.node.consensus.codec import WIRE_VERSION
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.frames import FrameError, FramePriority
-from chandlery.node.transport.link import Link
+from chandlery.node.transport.link import WebSocketLink
 
-INTRODUCTION = re.compile(rb"chandlery/([\w.+-]{1,32}) at ([0-9]{1,15})")
+VERSION_PONG_PATTERN = re.compile(rb"chandlery/([\w.+-]{1,32}) at ([0-9]{1,15})")
 """The format of the WebSocket pong payload in which a peer announces its software
 version and its current Unix time in milliseconds.
 """
-TRIPS = re.compile(rb"round trips( [0-9a-f]{8}:[0-9]{1,6}){1,8}")
+RTT_PONG_PATTERN = re.compile(rb"round trips( [0-9a-f]{8}:[0-9]{1,6}){1,8}")
 """The format of the WebSocket pong payload in which a peer reports its round-trip times
 to other nodes. Each entry is a node's address prefix and a time in milliseconds.
 """
 VERSION = version("chandlery")
-EARLIER = "earlier"
+UNKNOWN_OLD_VERSION = "earlier"
 """The placeholder that is shown as the software version of a peer whose release is too
 old to announce its version.
 """
@@ -59,7 +59,7 @@ class Peer:
         address: Address,
         endpoint: str,
         inbound: bool,
-        link: Link,
+        link: WebSocketLink,
         wire_version: int = WIRE_VERSION,
     ) -> None:
         self.address = address
@@ -78,15 +78,15 @@ class Peer:
         """The round-trip times from the peer to other nodes, as the peer reported them.
         The keys are the first 8 hex digits of those nodes' addresses.
         """
-        self.trips_to_tell: Callable[[], dict[str, int]] = dict
+        self.rtts_to_report: Callable[[], dict[str, int]] = dict
         """A function that returns this node's round-trip times to other nodes, which
         are periodically reported to the peer.
         """
-        self._asked = b"", 0.0
+        self._last_ping = b"", 0.0
         """The payload and send time of the last ping."""
-        self._trips_ms: deque[int] = deque(maxlen=limits.CLOCK_SAMPLES)
+        self._rtt_samples_ms: deque[int] = deque(maxlen=limits.CLOCK_SAMPLES)
         self._clock_offsets_ms: deque[int] = deque(maxlen=limits.CLOCK_SAMPLES)
-        self.ended_by = ""
+        self.close_reason = ""
         """The reason why this node closed the connection, or empty if it has not."""
         self.close_timeout_s = limits.CLOSE_TIMEOUT_S
         """Seconds to wait for the connection to close gracefully. It is set to 0 if the
@@ -94,61 +94,72 @@ class Peer:
         """
         self._link = link
         self._queue: deque[bytes] = deque()
-        self._bulk: deque[bytes] = deque()
+        self._bulk_queue: deque[bytes] = deque()
         self._queued_bytes = 0
-        self._writing: asyncio.Handle | None = None
+        self._flush_handle: asyncio.Handle | None = None
         """The scheduled call that flushes the send queue."""
         self._is_reading = True
-        self._costs: Iterator[int] = iter(())
+        self._frame_costs: Iterator[int] = iter(())
         """A generator for the WebSocket message that is being processed. Each step
         delivers one frame and yields that frame's cost in rate limit tokens.
         """
-        self._resuming: asyncio.Handle | None = None
+        self._resume_handle: asyncio.Handle | None = None
         """The scheduled call that resumes processing the peer's input after a rate
         limit pause.
         """
-        self._end = asyncio.Event()
-        self._frames = TokenBucket(rate_limits.FRAMES_PER_S, rate_limits.FRAMES_BURST)
-        self._peak = TokenBucket(rate_limits.PEAK_PER_S, rate_limits.PEAK_BURST)
-        self._bytes = TokenBucket(rate_limits.BYTES_PER_S, rate_limits.BYTES_BURST)
+        self._closed_event = asyncio.Event()
+        self._frame_limiter = TokenBucket(
+            rate_limits.FRAMES_PER_S, rate_limits.FRAMES_BURST
+        )
+        self._burst_limiter = TokenBucket(
+            rate_limits.PEAK_PER_S, rate_limits.PEAK_BURST
+        )
+        self._byte_limiter = TokenBucket(
+            rate_limits.BYTES_PER_S, rate_limits.BYTES_BURST
+        )
         self._too_fast_since_s: float | None = None
 
     def enqueue(self, frame: bytes, lane: FramePriority) -> bool:
         """Queue a frame for sending, and return False if the frame is dropped instead.
         If the send queue overflows, the peer is disconnected.
         """
-        if self.ended_by:
+        if self.close_reason:
             return False
-        if lane is FramePriority.DROPPABLE and self._queued_bytes > limits.DROP_BYTES:
+        if (
+            lane is FramePriority.DROPPABLE
+            and self._queued_bytes > limits.GOSSIP_DROP_QUEUE_BYTES
+        ):
             return False
-        gives_way = lane is FramePriority.BULK or (
+        is_droppable = lane is FramePriority.BULK or (
             lane is FramePriority.DROPPABLE
             and self._queued_bytes > limits.COALESCE_BYTES
         )
         self._queued_bytes += len(frame)
-        (self._bulk if gives_way else self._queue).append(frame)
-        waiting = len(self._queue) + len(self._bulk)
+        (self._bulk_queue if is_droppable else self._queue).append(frame)
+        waiting = len(self._queue) + len(self._bulk_queue)
         if (
             self._queued_bytes > limits.MAX_QUEUE_BYTES
             or waiting > limits.MAX_QUEUE_FRAMES
         ):
-            self.end("too slow: its queue is full")
-        elif self._writing is None:
+            self.disconnect("too slow: its queue is full")
+        elif self._flush_handle is None:
             loop = asyncio.get_running_loop()
             if self.is_inbound_follower and lane is not FramePriority.BULK:
-                self._writing = loop.call_later(limits.FOLLOWER_FLUSH_S, self._write)
+                self._flush_handle = loop.call_later(
+                    limits.FOLLOWER_FLUSH_S, self._write
+                )
             else:
-                self._writing = loop.call_soon(self._write)
+                self._flush_handle = loop.call_soon(self._write)
         return True
 
-    def end(self, reason: str) -> None:
+    def disconnect(self, reason: str) -> None:
         """Close the connection; queued frames are dropped."""
-        if not self.ended_by:
-            self.ended_by = reason
+        if not self.close_reason:
+            self.close_reason = reason
             self._queue.clear()
-            self._bulk.clear()
+            self._bulk_queue.clear()
             self._queued_bytes = 0
-            self._end.set()
+            self._closed_event.set()
 
     async def run(self, on_data: Callable[[bytes], Iterator[int]]) -> str:
         """Serve the connection until either side closes it, and return the reason. The
@@ -162,10 +173,10 @@ class Peer:
         self._fault = asyncio.get_running_loop().create_future()
         tasks: list[asyncio.Future[Any]] = [
             self._fault,
-            asyncio.ensure_future(self._watch()),
-            asyncio.ensure_future(self._introduce()),
-            asyncio.ensure_future(self._link.lost.wait()),
-            asyncio.ensure_future(self._end.wait()),
+            asyncio.ensure_future(self._run_heartbeat()),
+            asyncio.ensure_future(self._announce_version()),
+            asyncio.ensure_future(self._link.disconnected.wait()),
+            asyncio.ensure_future(self._closed_event.wait()),
         ]
         try:
             self._link.on_read = self._on_read
@@ -175,15 +186,15 @@ class Peer:
             for task in tasks:
                 if task.done():
                     task.result()
-            return self.ended_by or "the other side closed"
+            return self.close_reason or "the other side closed"
         except ConnectionError as error:
-            return self.ended_by or f"connection lost: {error}"
+            return self.close_reason or f"connection lost: {error}"
         except FrameError:
             self.close_timeout_s = 0.0
             raise
         finally:
             self._is_reading = False
-            for handle in (self._writing, self._resuming):
+            for handle in (self._flush_handle, self._resume_handle):
                 if handle is not None:
                     handle.cancel()
             for task in tasks:
@@ -192,20 +203,22 @@ class Peer:
             # Break the reference cycles, which would otherwise keep megabytes of
             # buffers in memory until the next garbage collection.
             del self._on_data, self._fault, task, tasks
-            self._costs = iter(())
+            self._frame_costs = iter(())
 
     def _on_read(self, size: int) -> None:
         """Handle the arrival of `size` bytes."""
-        wait_s = self.charge_burst(size / rate_limits.BYTES_PER_COST)
-        if self._resuming is not None or not self._is_reading:
+        wait_s = self.charge_burst(size / rate_limits.BYTES_PER_TOKEN)
+        if self._resume_handle is not None or not self._is_reading:
             return
         if wait_s:
-            self._pause(wait_s)
+            self._pause_reading(wait_s)
         else:
             self._process()
 
-    def _pause(self, wait_s: float) -> None:
-        self._resuming = asyncio.get_running_loop().call_later(wait_s, self._process)
+    def _pause_reading(self, wait_s: float) -> None:
+        self._resume_handle = asyncio.get_running_loop().call_later(
+            wait_s, self._process
+        )
         self._link.set_reading(False)
 
     def _process(self) -> None:
@@ -213,7 +226,7 @@ class Peer:
         if the peer exceeds a rate limit, stop reading and schedule a call to continue
         later.
         """
-        was_paused, self._resuming = self._resuming is not None, None
+        was_paused, self._resume_handle = self._resume_handle is not None, None
         try:
             wait_s = self._process_until_pause()
         # Pass the error to `run`, so that it ends only this connection.
@@ -224,7 +237,7 @@ class Peer:
             self._link.set_reading(False)
             return
         if wait_s is not None:
-            self._pause(wait_s)
+            self._pause_reading(wait_s)
         elif was_paused:
             self._link.set_reading(True)
 
@@ -234,22 +247,22 @@ class Peer:
         """
         spent = 0
         while True:
-            for cost in self._costs:
+            for cost in self._frame_costs:
                 spent += cost
                 wait_s = max(self._charge_rate(cost), self.charge_burst(cost))
-                if wait_s or spent >= rate_limits.YIELD_FRAMES:
+                if wait_s or spent >= rate_limits.TOKENS_BEFORE_YIELD:
                     return wait_s
             frame = self._link.next_frame()
             if frame is None:
                 return None
             opcode, data = frame
             if opcode is not Opcode.BINARY:
-                return self._on_control(opcode, data)
-            self._costs = self._on_data(data)
-            if wait_s := self._bytes.spend(len(data)):
+                return self._on_control_frame(opcode, data)
+            self._frame_costs = self._on_data(data)
+            if wait_s := self._byte_limiter.take_with_overdraft(len(data)):
                 return wait_s
 
-    def _on_control(self, opcode: Opcode, data: bytes) -> float | None:
+    def _on_control_frame(self, opcode: Opcode, data: bytes) -> float | None:
         """Handle a WebSocket ping, pong or close frame. Return the seconds for which to
         pause reading, or None if the peer has closed the connection.
         """
@@ -258,20 +271,20 @@ class Peer:
             self._fault.set_result(None)
             return None
         if opcode is Opcode.PONG:
-            self._on_introduction(data)
+            self._on_pong(data)
         elif opcode is not Opcode.PING:
             raise FrameError(f"a WebSocket message of type {opcode.name}")
         return self._charge_rate(rate_limits.PING_COST)
 
-    async def _watch(self) -> None:
+    async def _run_heartbeat(self) -> None:
         """Ping the peer whenever it has been silent for a while. Raise ConnectionError
         if the peer does not respond.
         """
         is_pinged = False
         while True:
-            heard = self._link.reads
-            await asyncio.sleep(limits.HEARTBEAT_S / 2)
-            if self._link.reads != heard:
+            reads_seen = self._link.read_count
+            await asyncio.sleep(limits.HEARTBEAT_TIMEOUT_S / 2)
+            if self._link.read_count != reads_seen:
                 is_pinged = False
             elif is_pinged:
                 raise ConnectionError("no answer to pings")
@@ -283,22 +296,23 @@ class Peer:
         """Take `cost` tokens from the peer's frame rate limit, and return the seconds
         for which to pause reading.
 
-        Raises FrameError if the peer has exceeded the limit for longer than FLOOD_S.
+        Raises FrameError if the peer has exceeded the limit for longer than
+        FLOOD_DISCONNECT_AFTER_S.
         """
-        wait_s = self._frames.spend(cost)
+        wait_s = self._frame_limiter.take_with_overdraft(cost)
         if not wait_s:
             # Reset the flood timer only once the peer's token bucket is half full
             # again. Otherwise a flooding peer could avoid disconnection by pausing
             # briefly.
-            if self._too_fast_since_s is not None and self._frames.is_rested:
+            if self._too_fast_since_s is not None and self._frame_limiter.is_half_full:
                 self._too_fast_since_s = None
             return 0.0
         now_s = time.monotonic()
         if self._too_fast_since_s is None:
             self._too_fast_since_s = now_s
-        elif now_s - self._too_fast_since_s > rate_limits.FLOOD_S:
+        elif now_s - self._too_fast_since_s > rate_limits.FLOOD_DISCONNECT_AFTER_S:
             raise FrameError(f"more than {rate_limits.FRAMES_PER_S} frames a second")
-        return wait_s if wait_s > rate_limits.PAUSE_S else 0.0
+        return wait_s if wait_s > rate_limits.MIN_READ_PAUSE_S else 0.0
 
     def charge_burst(self, cost: float) -> float:
         """Take `cost` tokens from the peer's burst rate limit, and return the seconds
@@ -306,45 +320,53 @@ class Peer:
 
         The limit applies only to non-validators that connected to this node.
         """
-        wait_s = self._peak.spend(cost) if self.is_inbound_follower else 0.0
-        return wait_s if wait_s > rate_limits.PAUSE_S else 0.0
+        wait_s = (
+            self._burst_limiter.take_with_overdraft(cost)
+            if self.is_inbound_follower
+            else 0.0
+        )
+        return wait_s if wait_s > rate_limits.MIN_READ_PAUSE_S else 0.0
 
-    async def _introduce(self) -> None:
+    async def _announce_version(self) -> None:
         """Periodically send the peer this node's software version and current time, and
         ping it to measure the round-trip time.
         """
-        first_s = min(limits.INITIAL_PING_INTERVAL_S, limits.INTRODUCTION_S)
+        first_s = min(
+            limits.INITIAL_PING_INTERVAL_S, limits.VERSION_ANNOUNCE_INTERVAL_S
+        )
         for number in count(1):
             self._link.pong(f"chandlery/{VERSION} at {_wall_ms()}".encode())
-            self._asked = os.urandom(8), time.monotonic()
-            self._link.ping(self._asked[0])
+            self._last_ping = os.urandom(8), time.monotonic()
+            self._link.ping(self._last_ping[0])
             is_first = number <= limits.CLOCK_SAMPLES
-            await asyncio.sleep(first_s if is_first else limits.INTRODUCTION_S)
-            self.version = self.version or ("" if is_first else EARLIER)
-            if told := list(self.trips_to_tell().items()):
-                at = number * limits.MAX_RTTS_PER_PONG % len(told)
-                part = (told[at:] + told[:at])[: limits.MAX_RTTS_PER_PONG]
-                words = " ".join(f"{who}:{ms}" for who, ms in part)
-                self._link.pong(f"round trips {words}".encode())
+            await asyncio.sleep(
+                first_s if is_first else limits.VERSION_ANNOUNCE_INTERVAL_S
+            )
+            self.version = self.version or ("" if is_first else UNKNOWN_OLD_VERSION)
+            if rtts_ms := list(self.rtts_to_report().items()):
+                offset = number * limits.MAX_RTTS_PER_PONG % len(rtts_ms)
+                part = (rtts_ms[offset:] + rtts_ms[:offset])[: limits.MAX_RTTS_PER_PONG]
+                rtt_text = " ".join(f"{who}:{ms}" for who, ms in part)
+                self._link.pong(f"round trips {rtt_text}".encode())
 
-    def _on_introduction(self, data: bytes) -> None:
+    def _on_pong(self, data: bytes) -> None:
         """Handle a WebSocket pong. It either answers this node's ping, or carries the
         peer's version and time, or reports the peer's round-trip times.
         """
-        token, asked_s = self._asked
+        token, ping_sent_s = self._last_ping
         if token and data == token:
-            self._asked = b"", 0.0
-            self._trips_ms.append(round((time.monotonic() - asked_s) * 1000))
-            self.round_trip_ms = min(self._trips_ms)
-        elif told := INTRODUCTION.fullmatch(data):
-            self.version = told[1].decode()
+            self._last_ping = b"", 0.0
+            self._rtt_samples_ms.append(round((time.monotonic() - ping_sent_s) * 1000))
+            self.round_trip_ms = min(self._rtt_samples_ms)
+        elif match := VERSION_PONG_PATTERN.fullmatch(data):
+            self.version = match[1].decode()
             # Network delay makes the peer's clock appear further behind than it is, so
             # `clock_ahead_ms` uses the largest of these samples.
-            self._clock_offsets_ms.append(int(told[2]) - _wall_ms())
-        elif TRIPS.fullmatch(data):
-            words = [word.split(":") for word in data.decode().split()[2:]]
-            self.reported_rtts_ms |= {who: int(ms) for who, ms in words}
-            while len(self.reported_rtts_ms) > limits.MAX_KEPT_RTTS:
+            self._clock_offsets_ms.append(int(match[2]) - _wall_ms())
+        elif RTT_PONG_PATTERN.fullmatch(data):
+            rtt_pairs = [word.split(":") for word in data.decode().split()[2:]]
+            self.reported_rtts_ms |= {who: int(ms) for who, ms in rtt_pairs}
+            while len(self.reported_rtts_ms) > limits.MAX_STORED_RTTS:
                 del self.reported_rtts_ms[next(iter(self.reported_rtts_ms))]
 
     @property
@@ -356,18 +378,18 @@ class Peer:
 
     def _write(self) -> None:
         """Write queued frames until the connection's buffer is full."""
-        self._writing = None
-        while (self._queue or self._bulk) and self._link.is_open:
+        self._flush_handle = None
+        while (self._queue or self._bulk_queue) and self._link.is_open:
             if self._link.unsent_bytes > limits.COALESCE_BYTES:
                 loop = asyncio.get_running_loop()
-                self._writing = loop.call_later(limits.WRITE_RETRY_S, self._write)
+                self._flush_handle = loop.call_later(limits.WRITE_RETRY_S, self._write)
                 return
-            self._link.send(self._take())
+            self._link.send(self._dequeue_message())
 
-    def _take(self) -> bytes:
+    def _dequeue_message(self) -> bytes:
         """Dequeue up to COALESCE_BYTES of frames as the next WebSocket message."""
         if not self._queue:
-            frame = self._bulk.popleft()
+            frame = self._bulk_queue.popleft()
             self._queued_bytes -= len(frame)
             return frame
         first = self._queue.popleft()
@@ -383,7 +405,7 @@ class Peer:
 
     async def close(self) -> None:
         """Send a close frame and end the connection."""
-        await self._link.close(self.ended_by, self.close_timeout_s)
+        await self._link.close(self.close_reason, self.close_timeout_s)
 
 
 def _wall_ms() -> int:

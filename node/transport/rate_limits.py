@@ -43,32 +43,32 @@ BYTES_BURST = 32_000_000
 """Token bucket rate and capacity for the bytes received from one peer. When the bucket
 is empty, reading from the peer pauses.
 """
-FLOOD_S = 3.0
+FLOOD_DISCONNECT_AFTER_S = 3.0
 """A peer that exceeds the frame rate limit for longer than this time is disconnected.
 
 An honest peer can exceed the limit briefly, because its frames pile up while this node
 is stalled. This time is long enough to read such a backlog.
 """
-PAUSE_S = 0.01
+MIN_READ_PAUSE_S = 0.01
 """Minimum time for which reading from a rate-limited peer is paused. Shorter delays are
 added up until they reach this value.
 """
-YIELD_FRAMES = 32
+TOKENS_BEFORE_YIELD = 32
 """Maximum amount of one peer's input, in rate limit tokens, that is processed before
 the node yields to the event loop. Most frames cost one token.
 """
 
 # Frame costs in tokens; the default is 1
 
-ITEMS_PER_COST = 32
-"""A frame costs one additional rate limit token for each ITEMS_PER_COST transactions or
-hashes that it contains.
+ITEMS_PER_TOKEN = 32
+"""A frame costs one additional rate limit token for each ITEMS_PER_TOKEN transactions
+or hashes that it contains.
 """
 REQUEST_COST = 8
 """Cost, in rate limit tokens, of a peer's request for blocks, transactions or
 signatures.
 """
-COLLECTION_COST = 64
+COLLECT_SIGNATURES_COST = 64
 """Cost, in rate limit tokens, of a CollectSignatures request. It is high because the
 receiver must query other nodes to answer it.
 """
@@ -80,12 +80,12 @@ JUSTIFICATION_COST = 8
 """Additional cost, in rate limit tokens, of each signed PREPARE or ROUND_CHANGE that is
 embedded in a consensus message.
 """
-REPEAT_COST = 4
+DUPLICATE_MESSAGE_COST = 4
 """Cost, in rate limit tokens, of a consensus message that the peer has sent before. An
 honest validator repeats a few messages twice per round timeout. That stays far below
 the rate limit, even with 100 ms timeouts.
 """
-FOREIGN_COST = 3
+RELAYED_MESSAGE_COST = 3
 """Cost, in rate limit tokens, of a consensus message that a peer relays for another
 validator. Relaying the votes of ten validators at ten blocks per second uses about half
 of a peer's rate limit.
@@ -108,16 +108,16 @@ blocks. Slowing such a peer is harmless, because it does not vote.
 The rate must stay above FRAMES_PER_S. Otherwise a flooding peer would be slowed down
 too much to exceed FRAMES_PER_S, and would never be disconnected.
 """
-BYTES_PER_COST = 10_000
+BYTES_PER_TOKEN = 10_000
 """A non-validator peer is charged one token of its burst rate limit for every
-BYTES_PER_COST bytes that it sends.
+BYTES_PER_TOKEN bytes that it sends.
 """
-TRANSACTIONS_PER_COST = 4
+TRANSACTIONS_PER_TOKEN = 4
 """A non-validator peer is charged one token of its burst rate limit for every
-TRANSACTIONS_PER_COST transactions that it sends. The charge covers the CPU time for
+TRANSACTIONS_PER_TOKEN transactions that it sends. The charge covers the CPU time for
 checking the transactions' signatures.
 """
-REFUSED_COST = 1
+REFUSED_TRANSACTION_COST = 1
 """Extra rate limit tokens that a non-validator peer is charged when the pool refuses
 one of its transactions. A refused transaction pays no fee, so sending it would
 otherwise cost nothing.
@@ -130,8 +130,8 @@ clients.
 
 # Penalties
 
-MAX_SCORE = 100
-"""Penalty score at which a peer is banned for BAN_MS."""
+BAN_SCORE = 100
+"""Penalty score at which a peer is banned for BAN_DURATION_MS."""
 REPORT_PENALTY = 20
 """Penalty points for a peer that sent a well-formed but invalid message, such as an
 invalid block.
@@ -141,4 +141,4 @@ FRAME_PENALTY = 60
 rate limit.
 """
 SCORE_RECOVERY_PER_S = 1
-BAN_MS = 60_000
+BAN_DURATION_MS = 60_000

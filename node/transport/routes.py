@@ -9,7 +9,7 @@ needs no relays.
 import logging
 from pathlib import Path
 
-from chandlery.common.documents import Unreadable, read_text
+from chandlery.common.documents import UnreadableInputError, read_text
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport.peer import Peer
 from chandlery.node.transport.settings import (
@@ -27,24 +27,24 @@ class RouteFile:
 
     def __init__(self, path: str) -> None:
         self._path = Path(path) if path else None
-        self._stamp: tuple[int, ...] = ()
+        self._file_signature: tuple[int, ...] = ()
         self._routes: dict[Address, DialTarget] = {}
 
     def endpoints(self, address: Address) -> list[DialTarget]:
         """Return the peer's route as a list, which is empty if it has no route."""
-        route = self._current().get(address)
+        route = self._current_routes().get(address)
         return [] if route is None else [route]
 
-    def bypassing(self, peers: dict[Address, Peer]) -> list[Peer]:
+    def peers_off_route(self, peers: dict[Address, Peer]) -> list[Peer]:
         """Return the peers that this node dialled elsewhere than at their route."""
         return [
             peer
-            for address, route in self._current().items()
+            for address, route in self._current_routes().items()
             if (peer := peers.get(address)) is not None
             if not peer.inbound and peer.endpoint != route.endpoint
         ]
 
-    def _current(self) -> dict[Address, DialTarget]:
+    def _current_routes(self) -> dict[Address, DialTarget]:
         """Return the file's routes, or the previous ones if the file is damaged."""
         if self._path is None:
             return {}
@@ -53,11 +53,11 @@ class RouteFile:
         except OSError:
             return {}
         stamp = (status.st_ino, status.st_ctime_ns, status.st_size)
-        if stamp != self._stamp:
-            self._stamp = stamp
+        if stamp != self._file_signature:
+            self._file_signature = stamp
             try:
                 routes = map(parse_peer, read_text(self._path, MAX_BYTES).split())
                 self._routes = {route.address: route for route in routes}
-            except (Unreadable, MeshError) as error:
+            except (UnreadableInputError, MeshError) as error:
                 log.warning("p2p.routes is not applied: %s", error)
         return self._routes

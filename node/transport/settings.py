@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-from chandlery.common.documents import Unreadable, read_text
+from chandlery.common.documents import UnreadableInputError, read_text
 from chandlery.node.config import P2pConfig
 from chandlery.node.primitives.types import Address, address
 
@@ -51,11 +51,11 @@ class MeshSettings:
     max_followers: int
     agent: str = ""
     """The value of the User-Agent and Server headers in the WebSocket upgrade. If it is
-    empty, `handshake.AGENT` is used.
+    empty, `handshake.USER_AGENT` is used.
     """
 
     @classmethod
-    def of(cls, config: P2pConfig, own: Address) -> "MeshSettings":
+    def from_config(cls, config: P2pConfig, own: Address) -> "MeshSettings":
         """Parse the `[p2p]` configuration. A peer entry with this node's own address is
         skipped. Raises MeshError.
         """
@@ -65,7 +65,9 @@ class MeshSettings:
             host=config.host,
             port=config.port,
             targets=tuple(targets.values()),
-            observers=tuple(_address(text, "observers") for text in config.observers),
+            observers=tuple(
+                _parse_address(text, "observers") for text in config.observers
+            ),
             tls=config.tls,
             max_peers=config.max_peers,
             max_followers=config.max_followers,
@@ -74,18 +76,20 @@ class MeshSettings:
 
 def parse_peer(text: str) -> DialTarget:
     """Parse "0x<address>@host:port"; IPv6 hosts in brackets. Raises MeshError."""
-    who, at, endpoint = text.rpartition("@")
+    address_text, at_sign, endpoint = text.rpartition("@")
     host, colon, port = endpoint.rpartition(":")
-    if not (at and colon and host and port.isascii() and port.isdigit()):
+    if not (at_sign and colon and host and port.isascii() and port.isdigit()):
         raise MeshError(
             f"p2p.peers: '{text}' is not of the form 0x<node address>@host:port"
         )
     if not 0 < int(port) <= 65_535:
         raise MeshError(f"p2p.peers: '{text}': a port is between 1 and 65535")
-    return DialTarget(_address(who, "peers"), host.strip("[]"), int(port))
+    return DialTarget(
+        _parse_address(address_text, "peers"), host.strip("[]"), int(port)
+    )
 
 
-def _address(text: str, setting: str) -> Address:
+def _parse_address(text: str, setting: str) -> Address:
     try:
         return address(bytes.fromhex(text.removeprefix("0x")))
     except ValueError:
@@ -97,7 +101,7 @@ def _address(text: str, setting: str) -> Address:
 FILE = "invited"
 REVOKED_FILE = "revoked"
 MAX_BYTES = 1024 * 1024
-_ADDRESS = re.compile(r"(?:0[xX])?([0-9a-fA-F]{40})")
+_ADDRESS_PATTERN = re.compile(r"(?:0[xX])?([0-9a-fA-F]{40})")
 
 log = logging.getLogger(__name__)
 
@@ -110,8 +114,8 @@ class AddressFile:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._stamp: tuple[int, ...] | None = None
-        self._found: frozenset[Address] = frozenset()
+        self._file_signature: tuple[int, ...] | None = None
+        self._addresses: frozenset[Address] = frozenset()
 
     def __call__(self) -> frozenset[Address]:
         """Return the current addresses, or the previous ones if the file is damaged."""
@@ -120,41 +124,43 @@ class AddressFile:
         except FileNotFoundError:
             return frozenset()
         except OSError as error:
-            if self._stamp != ():
+            if self._file_signature != ():
                 log.warning("%s cannot be read: %s", self.path, error.strerror)
-            self._stamp = ()
-            return self._found
+            self._file_signature = ()
+            return self._addresses
         stamp = (status.st_ino, status.st_ctime_ns, status.st_size)
-        if stamp != self._stamp:
-            self._stamp = stamp
+        if stamp != self._file_signature:
+            self._file_signature = stamp
             try:
-                self._found = self.read()
-            except Unreadable as error:
+                self._addresses = self.read()
+            except UnreadableInputError as error:
                 log.warning("%s; the invitations stay as they were", error)
-        return self._found
+        return self._addresses
 
     def read(self) -> frozenset[Address]:
         """Return the addresses in the file. Raises Unreadable."""
         if not self.path.exists():
             return frozenset()
-        found = set()
+        addresses = set()
         for number, line in enumerate(read_text(self.path, MAX_BYTES).splitlines(), 1):
             text = line.partition("#")[0].strip()
-            address = _ADDRESS.fullmatch(text)
+            address = _ADDRESS_PATTERN.fullmatch(text)
             if address is not None:
-                found.add(Address(bytes.fromhex(address[1])))
+                addresses.add(Address(bytes.fromhex(address[1])))
             elif text:
-                raise Unreadable(f"{self.path}, line {number}, is not a node address")
-        return frozenset(found)
+                raise UnreadableInputError(
+                    f"{self.path}, line {number}, is not a node address"
+                )
+        return frozenset(addresses)
 
     def add(self, address: Address) -> bool:
         """Append an address; return False if already listed. Raises Unreadable."""
         if address in self.read():
             return False
         text = read_text(self.path, MAX_BYTES) if self.path.exists() else ""
-        between = "" if text.endswith("\n") or not text else "\n"
+        separator = "" if text.endswith("\n") or not text else "\n"
         with self.path.open("a", encoding="utf-8") as file:
-            file.write(f"{between}0x{address.hex()}\n")
+            file.write(f"{separator}0x{address.hex()}\n")
         return True
 
     def remove(self, address: Address) -> bool:
@@ -162,11 +168,15 @@ class AddressFile:
         if address not in self.read():
             return False
         lines = read_text(self.path, MAX_BYTES).splitlines()
-        kept = [x for x in lines if address.hex() not in x.partition("#")[0].lower()]
+        remaining_lines = [
+            x for x in lines if address.hex() not in x.partition("#")[0].lower()
+        ]
         # Write a temporary file and rename it, so that the running node never reads a
         # partly written file.
         fresh = self.path.with_name(f"{self.path.name}.new")
-        fresh.write_text("".join(f"{line}\n" for line in kept), encoding="utf-8")
+        fresh.write_text(
+            "".join(f"{line}\n" for line in remaining_lines), encoding="utf-8"
+        )
         fresh.replace(self.path)
         return True
 

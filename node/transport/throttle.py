@@ -16,7 +16,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from chandlery.common.timing import Buckets
+from chandlery.common.timing import TokenBucketMap
 from chandlery.node.transport import limits, rate_limits
 
 EXPIRY_INTERVAL_S = 0.25
@@ -39,8 +39,8 @@ class HandshakeThrottle:
         """
         self._on_admitted = on_admitted
         self._on_expired = on_expired
-        self.buckets = Buckets(
-            limits.MAX_STRANGERS,
+        self.buckets = TokenBucketMap(
+            limits.MAX_TRACKED_ADDRESSES,
             rate_limits.HANDSHAKES_PER_S,
             rate_limits.HANDSHAKES_BURST,
         )
@@ -54,17 +54,17 @@ class HandshakeThrottle:
         """Queue a new connection; return True if it is admitted immediately."""
         self._queues.setdefault(address, deque()).append((time.monotonic(), raw))
         if address not in self._timers:
-            self._serve(address)
+            self._serve_queue(address)
         return address not in self._queues
 
     def on_authenticated(self, address: str) -> None:
         """Refund two rate limit tokens to the source address of a peer that has
         authenticated, one for each of the two connections that its handshake used.
         """
-        self.buckets[address].spend(-2)
+        self.buckets[address].take_with_overdraft(-2)
         if address in self._timers:
             self._timers[address].cancel()
-            self._serve(address)
+            self._serve_queue(address)
 
     def close(self) -> None:
         """Close all queued connections."""
@@ -74,7 +74,7 @@ class HandshakeThrottle:
                 raw.close()
         self._queues.clear()
 
-    def _serve(self, address: str) -> None:
+    def _serve_queue(self, address: str) -> None:
         self._timers.pop(address, None)
         queue, bucket = self._queues[address], self.buckets[address]
         earliest_s = time.monotonic() - rate_limits.HANDSHAKE_QUEUE_TIMEOUT_S
@@ -82,13 +82,15 @@ class HandshakeThrottle:
             queue.popleft()[1].close()
             self._on_expired(address)
         while queue:
-            if wait_s := bucket.spend(1):
-                bucket.spend(-1)
+            if wait_s := bucket.take_with_overdraft(1):
+                bucket.take_with_overdraft(-1)
                 loop, wait_s = (
                     asyncio.get_running_loop(),
                     min(wait_s, EXPIRY_INTERVAL_S),
                 )
-                self._timers[address] = loop.call_later(wait_s, self._serve, address)
+                self._timers[address] = loop.call_later(
+                    wait_s, self._serve_queue, address
+                )
                 return
             self._on_admitted(queue.pop()[1], address)
         del self._queues[address]

@@ -6,9 +6,9 @@ from collections import OrderedDict
 from collections.abc import Iterable
 
 from chandlery.node.primitives.types import Hash32
-from chandlery.node.txpool.queues import Dropped
+from chandlery.node.txpool.queues import DroppedTransaction
 
-MAX_REMEMBERED = 32_768
+MAX_RECENT_DROPS = 32_768
 """Maximum number of dropped transactions whose reasons are remembered. It exceeds the
 default size of the pool, so that all reasons are kept even if every pending transaction
 expires at once.
@@ -21,24 +21,26 @@ class RecentDrops:
     """
 
     def __init__(self) -> None:
-        self._drops: OrderedDict[Hash32, Dropped] = OrderedDict()
+        self._drops: OrderedDict[Hash32, DroppedTransaction] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._drops)
 
-    def get(self, tx_hash: Hash32) -> Dropped | None:
+    def get(self, tx_hash: Hash32) -> DroppedTransaction | None:
         """Return why the transaction was last dropped from the pool, or None.
 
         The transaction may since have been submitted again, or included in a block.
         """
         return self._drops.get(tx_hash)
 
-    def record(self, drops: Iterable[Dropped]) -> None:
+    def record(self, drops: Iterable[DroppedTransaction]) -> None:
         """Remember why these transactions were dropped, without keeping their raw
-        bytes. Beyond MAX_REMEMBERED entries, forget the oldest.
+        bytes. Beyond MAX_RECENT_DROPS entries, forget the oldest.
         """
         for drop in drops:
-            self._drops[drop.hash] = Dropped(drop.hash, drop.reason, drop.detail)
+            self._drops[drop.hash] = DroppedTransaction(
+                drop.hash, drop.reason, drop.detail
+            )
             self._drops.move_to_end(drop.hash)
-            if len(self._drops) > MAX_REMEMBERED:
+            if len(self._drops) > MAX_RECENT_DROPS:
                 self._drops.popitem(last=False)

@@ -2,9 +2,9 @@
 
 Operations take batches, stay within fixed limits, and are deterministic. A transaction
 leaves the pool either because a block includes it, or with a reason that is returned to
-the caller (`Dropped`). The pool does not decode transactions, check signatures or read
-state; the caller passes in decoded transactions, nonces and balances. The rules for
-selection, replacement and eviction are in `queues.py`.
+the caller (`DroppedTransaction`). The pool does not decode transactions, check
+signatures or read state; the caller passes in decoded transactions, nonces and
+balances. The rules for selection, replacement and eviction are in `queues.py`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -20,30 +20,30 @@ from chandlery.node.txpool.queues import (
     MAX_QUARANTINED,
     QUARANTINE_MS,
     AddResult,
-    Admission,
-    Content,
-    Dropped,
+    AdmissionResult,
+    DroppedTransaction,
     DropReason,
-    Entry,
+    EvictionRank,
+    PoolContent,
+    PoolEntry,
     PoolLimits,
-    Rank,
     Refusal,
     ReplacementRule,
     Selection,
     SenderQueue,
-    best,
-    is_evicted_for,
-    is_payable,
-    rank,
+    can_evict_for,
+    covers_base_fee,
+    eviction_candidates,
+    eviction_rank,
     refuse_evicted,
-    worse_than,
+    select_best,
     worst_rank,
 )
 
-_KNOWN = Admission(Refusal.ALREADY_KNOWN)
+_ALREADY_KNOWN = AdmissionResult(Refusal.ALREADY_KNOWN)
 _NO_ACCOUNT = (0, 0)
 
-RECENT_MS = 60_000
+MAX_RESEND_AGE_MS = 60_000
 """Maximum age of a transaction that is resent to a peer to refill that peer's pool.
 
 Without an age limit, old transactions would never expire. Each node that dropped one
@@ -62,8 +62,8 @@ class _Batch:
         self.base_fee = base_fee
         self.at_ms = at_ms
         self.is_local = is_local
-        self.room = limits.room(is_local)
-        self.dropped: list[Dropped] = []
+        self.room = limits.capacity(is_local)
+        self.dropped: list[DroppedTransaction] = []
 
 
 class TxPool:
@@ -73,12 +73,12 @@ class TxPool:
         self, limits: PoolLimits | None = None, *, zero_base_fee: bool = False
     ) -> None:
         self.limits = limits or PoolLimits()
-        self._rule = ReplacementRule(
+        self._replacement_rule = ReplacementRule(
             zero_base_fee, self.limits.price_bump_percent, self.limits.stuck_ms
         )
-        self._entries: dict[Hash32, Entry] = {}
+        self._entries: dict[Hash32, PoolEntry] = {}
         self._queues: dict[Address, SenderQueue] = {}
-        self._local: dict[Hash32, Entry] = {}
+        self._local: dict[Hash32, PoolEntry] = {}
         """The transactions that this node's own clients submitted, oldest first."""
         self._quarantined: dict[Hash32, tuple[str, int]] = {}
         """Transactions that failed in the executor. The pool temporarily refuses them
@@ -87,13 +87,13 @@ class TxPool:
         self.drops = RecentDrops()
         """The reasons why recent transactions left this pool without being included."""
         self._bytes = 0
-        self._gapped = 0
+        self._gapped_count = 0
         self._seq = 0
         self._expired_at_ms = 0
         # The lowest eviction priority in the pool, cached after a search found nothing
         # to evict. The cached value lets the full pool refuse further transactions
         # without searching again. It is reset at the next block.
-        self._staying: Rank | None = None
+        self._lowest_rank: EvictionRank | None = None
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -111,7 +111,7 @@ class TxPool:
         """Return the numbers of executable transactions and of those behind a nonce
         gap.
         """
-        return len(self._entries) - self._gapped, self._gapped
+        return len(self._entries) - self._gapped_count, self._gapped_count
 
     # --- Adding transactions ---
 
@@ -131,8 +131,8 @@ class TxPool:
 
         `is_local` marks transactions from this node's own clients. Local transactions
         cannot use all of the pool's capacity, because a part is reserved for peers
-        (`PoolLimits.room`). Once in the pool, local transactions are harder to evict
-        (`worse_than`).
+        (`PoolLimits.capacity`). Once in the pool, local transactions are harder to
+        evict (`eviction_candidates`).
         """
         batch = _Batch(base_fee, at_ms, is_local, self.limits)
         batch.dropped += self._expire(at_ms)
@@ -140,14 +140,14 @@ class TxPool:
         for info, raw in entries:
             tx_hash = info.hash
             if tx_hash in self._entries:
-                admissions.append(_KNOWN)
+                admissions.append(_ALREADY_KNOWN)
                 continue
             account = accounts.get(info.sender, _NO_ACCOUNT)
             queue = self._queues.get(info.sender)
             if queue is None:
                 queue = SenderQueue(info.sender, *account)
             elif account != (queue.nonce, queue.balance):
-                batch.dropped += self._update(queue, account[0], account[1])
+                batch.dropped += self._update_account(queue, account[0], account[1])
             admission = self._admit(info, raw, queue, batch)
             admissions.append(admission)
             if queue.txs:
@@ -155,94 +155,107 @@ class TxPool:
             else:
                 self._queues.pop(info.sender, None)
         dropped = refuse_evicted(entries, admissions, batch.dropped)
-        return AddResult(admissions, self._record(dropped))
+        return AddResult(admissions, self._record_drops(dropped))
 
     def _admit(
         self, info: TxInfo, raw: bytes, queue: SenderQueue, batch: _Batch
-    ) -> Admission:
+    ) -> AdmissionResult:
         nonce = info.nonce
         if nonce < queue.nonce:
             detail = f"next nonce {queue.nonce}, tx nonce {nonce}"
-            return Admission(Refusal.NONCE_TOO_LOW, detail)
-        if never := self.limits.never_included(info, len(raw), batch.base_fee):
+            return AdmissionResult(Refusal.NONCE_TOO_LOW, detail)
+        if never := self.limits.permanent_refusal(info, len(raw), batch.base_fee):
             return never
         if not batch.is_local and info.hash in self._quarantined:
             reason, until_ms = self._quarantined[info.hash]
             if batch.at_ms < until_ms:
-                return Admission(Refusal.QUARANTINED, reason)
+                return AdmissionResult(Refusal.QUARANTINED, reason)
         old = queue.txs.get(nonce)
         if old is not None:
             return self._replace(old, info, raw, queue, batch)
         is_covered = queue.cost + info.max_cost <= queue.balance
-        if not (is_covered or self._make_payable(queue, nonce, info.max_cost, batch)):
-            return queue.insufficient(info.max_cost)
+        if not (
+            is_covered or self._free_up_balance(queue, nonce, info.max_cost, batch)
+        ):
+            return queue.insufficient_funds_refusal(info.max_cost)
         if len(queue.txs) >= self.limits.per_sender:
             detail = f"the sender has {len(queue.txs)} pending transactions"
-            return Admission(Refusal.SENDER_LIMIT, detail)
-        if nonce != queue.ready_end and self._has_no_room_for_gaps(queue):
+            return AdmissionResult(Refusal.SENDER_LIMIT, detail)
+        if nonce != queue.ready_end and self._is_gap_limit_reached(queue):
             detail = f"nonce {queue.ready_end} is missing, tx nonce {nonce}"
-            return Admission(Refusal.GAP_LIMIT, detail)
+            return AdmissionResult(Refusal.GAP_LIMIT, detail)
         is_full = self._is_full(raw, batch.room)
-        if is_full and not self._make_room(info, raw, queue, batch):
-            return Admission(Refusal.POOL_FULL, f"{len(self._entries)} transactions")
+        if is_full and not self._evict_for(info, raw, queue, batch):
+            return AdmissionResult(
+                Refusal.POOL_FULL, f"{len(self._entries)} transactions"
+            )
         ready_end = queue.ready_end
-        queue.put(self._enter(info, raw, batch))
-        self._gapped += 1 - (queue.ready_end - ready_end)
+        queue.put(self._insert(info, raw, batch))
+        self._gapped_count += 1 - (queue.ready_end - ready_end)
         return ADMITTED
 
-    def _enter(self, info: TxInfo, raw: bytes, batch: _Batch) -> Entry:
+    def _insert(self, info: TxInfo, raw: bytes, batch: _Batch) -> PoolEntry:
         self._seq += 1
-        entry = self._entries[info.hash] = Entry(info, raw, self._seq, batch.at_ms)
+        entry = self._entries[info.hash] = PoolEntry(info, raw, self._seq, batch.at_ms)
         self._bytes += len(raw)
         if batch.is_local:
             self._local[info.hash] = entry
         return entry
 
     def _replace(
-        self, old: Entry, info: TxInfo, raw: bytes, queue: SenderQueue, batch: _Batch
-    ) -> Admission:
-        if not self._rule.outbids(info, old, batch.at_ms):
+        self,
+        old: PoolEntry,
+        info: TxInfo,
+        raw: bytes,
+        queue: SenderQueue,
+        batch: _Batch,
+    ) -> AdmissionResult:
+        if not self._replacement_rule.outbids(info, old, batch.at_ms):
             detail = f"tx nonce {info.nonce} is taken by 0x{old.info.hash.hex()}"
-            return Admission(Refusal.REPLACEMENT_UNDERPRICED, detail)
-        more = info.max_cost - old.info.max_cost
-        if not self._make_payable(queue, info.nonce, more, batch):
-            return queue.insufficient(more)
+            return AdmissionResult(Refusal.REPLACEMENT_UNDERPRICED, detail)
+        extra_cost = info.max_cost - old.info.max_cost
+        if not self._free_up_balance(queue, info.nonce, extra_cost, batch):
+            return queue.insufficient_funds_refusal(extra_cost)
         if self._bytes + len(raw) - len(old.raw) > self.limits.bytes:
-            return Admission(Refusal.POOL_FULL, f"{self._bytes} bytes")
-        self._leave([queue.replace(self._enter(info, raw, batch))])
+            return AdmissionResult(Refusal.POOL_FULL, f"{self._bytes} bytes")
+        self._unindex([queue.replace(self._insert(info, raw, batch))])
         batch.dropped.append(
-            Dropped.of(old, DropReason.REPLACED, f"0x{info.hash.hex()}")
+            DroppedTransaction.from_entry(
+                old, DropReason.REPLACED, f"0x{info.hash.hex()}"
+            )
         )
-        return Admission(replaced=old.info.hash)
+        return AdmissionResult(replaced=old.info.hash)
 
-    def _make_payable(
-        self, queue: SenderQueue, nonce: int, more: int, batch: _Batch
+    def _free_up_balance(
+        self, queue: SenderQueue, nonce: int, extra_cost: int, batch: _Batch
     ) -> bool:
         """Try to free enough of the sender's balance for a new transaction, and return
         whether that succeeded.
 
         The new transaction has the nonce `nonce`, and raises the sender's total pending
-        cost by the amount `more`, in wei. Funds are freed by dropping the sender's
-        later transactions that are waiting for a missing nonce.
+        cost by the amount `extra_cost`, in wei. Funds are freed by dropping the
+        sender's later transactions that are waiting for a missing nonce.
         """
-        displaced = queue.displaced_by(nonce, more)
+        displaced = queue.displaced_by(nonce, extra_cost)
         for entry in displaced or ():
             self._remove(queue, entry)
             detail = f"the transaction with nonce {nonce} needs the funds"
-            batch.dropped.append(Dropped.of(entry, DropReason.UNPAYABLE, detail))
+            batch.dropped.append(
+                DroppedTransaction.from_entry(entry, DropReason.UNPAYABLE, detail)
+            )
         return displaced is not None
 
-    def _has_no_room_for_gaps(self, queue: SenderQueue) -> bool:
+    def _is_gap_limit_reached(self, queue: SenderQueue) -> bool:
         return (
-            queue.gapped >= self.limits.gapped_per_sender
-            or self._gapped >= self.limits.gapped
+            queue.gapped_count >= self.limits.gapped_per_sender
+            or self._gapped_count >= self.limits.max_gapped
         )
 
-    def _is_full(self, raw: bytes, room: tuple[int, int]) -> bool:
-        transactions, most_bytes = room
-        return len(self._entries) >= transactions or self._bytes + len(raw) > most_bytes
+    def _is_full(self, raw: bytes, capacity: tuple[int, int]) -> bool:
+        transactions, max_bytes = capacity
+        return len(self._entries) >= transactions or self._bytes + len(raw) > max_bytes
 
-    def _make_room(
+    def _evict_for(
         self, info: TxInfo, raw: bytes, queue: SenderQueue, batch: _Batch
     ) -> bool:
         """Evict lower-priority transactions from the full pool, and return whether the
@@ -253,54 +266,63 @@ class TxPool:
         nothing to evict, that result is cached until the next block.
         """
         is_first = not queue.txs and info.nonce == queue.nonce
-        transactions, most_bytes = room = self.limits.room(batch.is_local, is_first)
-        if not self._is_full(raw, room):
+        transactions, max_bytes = capacity = self.limits.capacity(
+            batch.is_local, is_first
+        )
+        if not self._is_full(raw, capacity):
             return True
         # The pool may already be above the size limit for local clients, because peers
         # have a higher limit. In that case, use the current size as the limit. Only the
         # space for this one transaction then has to be freed.
-        room = max(transactions, len(self._entries)), max(most_bytes, self._bytes)
-        newcomer = rank(info, queue, len(queue.txs) + 1, batch.base_fee)
-        if self._staying is not None and not is_evicted_for(self._staying, newcomer):
+        capacity = max(transactions, len(self._entries)), max(max_bytes, self._bytes)
+        newcomer = eviction_rank(info, queue, len(queue.txs) + 1, batch.base_fee)
+        if self._lowest_rank is not None and not can_evict_for(
+            self._lowest_rank, newcomer
+        ):
             return False
         others = (other for other in self._queues.values() if other is not queue)
-        enough = int(len(self._entries) * self.limits.evict_share)
+        min_evictions = int(len(self._entries) * self.limits.evict_share)
         freed = 0
-        for owner, victim in worse_than(newcomer, others, batch.base_fee, self._local):
-            batch.dropped.append(Dropped.evicted(self._remove(owner, victim)))
+        for owner, victim in eviction_candidates(
+            newcomer, others, batch.base_fee, self._local
+        ):
+            batch.dropped.append(
+                DroppedTransaction.evicted(self._remove(owner, victim))
+            )
             freed += 1
-            if freed >= enough and not self._is_full(raw, room):
+            if freed >= min_evictions and not self._is_full(raw, capacity):
                 break
-        self._forget_empty()
+        self._remove_empty_queues()
         queues = self._queues.values()
-        self._staying = (
+        self._lowest_rank = (
             None if freed else worst_rank(queues, batch.base_fee, self._local)
         )
-        return not self._is_full(raw, room)
+        return not self._is_full(raw, capacity)
 
     # Selection and queries
 
     def select(self, gas: int, max_bytes: int, base_fee: int) -> Selection:
         """Return the best transactions for the next block, in execution order (see
-        `queues.best`). They stay in the pool until `on_block` reports them as included.
+        `queues.select_best`). They stay in the pool until `on_block` reports them as
+        included.
         """
-        return best(self._queues.values(), gas, max_bytes, base_fee)
+        return select_best(self._queues.values(), gas, max_bytes, base_fee)
 
     def has_executable(self, base_fee: int) -> bool:
         """Return whether any transaction is executable and covers the base fee."""
-        if len(self._entries) == self._gapped:
+        if len(self._entries) == self._gapped_count:
             return False
-        return any(is_payable(queue, base_fee) for queue in self._queues.values())
+        return any(covers_base_fee(queue, base_fee) for queue in self._queues.values())
 
-    def get(self, tx_hash: Hash32) -> Entry | None:
+    def get(self, tx_hash: Hash32) -> PoolEntry | None:
         """Return a pending transaction, or None."""
         return self._entries.get(tx_hash)
 
     def get_many(self, hashes: Sequence[Hash32]) -> list[bytes | None]:
         """Return the raw transaction for each hash, or None where it is not pending."""
         entries = self._entries
-        found = [entries.get(tx_hash) for tx_hash in hashes]
-        return [entry.raw if entry is not None else None for entry in found]
+        matches = [entries.get(tx_hash) for tx_hash in hashes]
+        return [entry.raw if entry is not None else None for entry in matches]
 
     def oldest(self, count: int) -> list[tuple[Hash32, bytes]]:
         """Return up to `count` transactions in the order of their admission."""
@@ -308,13 +330,15 @@ class TxPool:
 
     def recent(self, count: int, at_ms: int) -> list[Hash32]:
         """Return the hashes of up to `count` transactions that entered the pool within
-        the last RECENT_MS, oldest first.
+        the last MAX_RESEND_AGE_MS, oldest first.
         """
-        since_ms = at_ms - min(RECENT_MS, self.limits.lifetime_ms // 2)
-        found = (h for h, entry in self._entries.items() if entry.at_ms >= since_ms)
-        return list(islice(found, count))
+        since_ms = at_ms - min(MAX_RESEND_AGE_MS, self.limits.lifetime_ms // 2)
+        recent_hashes = (
+            h for h, entry in self._entries.items() if entry.at_ms >= since_ms
+        )
+        return list(islice(recent_hashes, count))
 
-    def overdue(
+    def overdue_hashes(
         self, since_ms: int, base_fee: int = 0, local_only: bool = True
     ) -> Iterator[Hash32]:
         """Yield the hashes of the transactions that have been pending since `since_ms`
@@ -331,12 +355,12 @@ class TxPool:
             if is_ready and info.max_fee >= base_fee:
                 yield info.hash
 
-    def obstacle(self, tx_hash: Hash32, base_fee: int) -> str:
+    def exclusion_reason(self, tx_hash: Hash32, base_fee: int) -> str:
         """Return why a pending transaction cannot be in the next block, or ""."""
         entry = self._entries.get(tx_hash)
         if entry is None:
             return ""
-        return self._queues[entry.info.sender].obstacle(entry.info, base_fee)
+        return self._queues[entry.info.sender].exclusion_reason(entry.info, base_fee)
 
     def accounts(self) -> dict[Address, tuple[int, int]]:
         """Return the (nonce, balance) that the pool assumes for each sender."""
@@ -349,11 +373,11 @@ class TxPool:
         queue = self._queues.get(sender)
         return queue.ready_end if queue is not None else None
 
-    def content(self) -> Content:
+    def content(self) -> PoolContent:
         """Return all transactions by sender, for txpool_content."""
         return _content(self._queues.values())
 
-    def content_from(self, sender: Address) -> Content:
+    def content_from(self, sender: Address) -> PoolContent:
         """Return one sender's transactions, for txpool_contentFrom."""
         queue = self._queues.get(sender)
         return _content([queue] if queue is not None else [])
@@ -365,7 +389,7 @@ class TxPool:
         included: Iterable[Hash32],
         touched: Iterable[tuple[Address, int, int]],
         at_ms: int,
-    ) -> list[Dropped]:
+    ) -> list[DroppedTransaction]:
         """Remove the transactions that a final block included. Return any other
         transactions that were dropped because they became invalid or expired.
 
@@ -373,23 +397,23 @@ class TxPool:
         accounts without a block, pass an empty `included`.
         """
         done = frozenset(included)
-        self._staying = None
+        self._lowest_rank = None
         dropped = self._expire(at_ms)
         for sender, nonce, balance in touched:
             queue = self._queues.get(sender)
             if queue is not None:
-                dropped += self._update(queue, nonce, balance, done)
+                dropped += self._update_account(queue, nonce, balance, done)
                 if not queue.txs:
                     del self._queues[sender]
-        return self._record(dropped)
+        return self._record_drops(dropped)
 
-    def _update(
+    def _update_account(
         self,
         queue: SenderQueue,
         nonce: int,
         balance: int,
         included: frozenset[Hash32] = frozenset(),
-    ) -> list[Dropped]:
+    ) -> list[DroppedTransaction]:
         """Update a sender's account nonce and balance, and return the transactions that
         are dropped as a result.
 
@@ -399,19 +423,23 @@ class TxPool:
             return []
         queue.balance = balance
         dropped = [
-            Dropped.of(entry, DropReason.NONCE_USED, f"the next nonce is {nonce}")
-            for entry in self._advance(queue, nonce)
+            DroppedTransaction.from_entry(
+                entry, DropReason.NONCE_USED, f"the next nonce is {nonce}"
+            )
+            for entry in self._advance_nonce(queue, nonce)
             if entry.info.hash not in included
         ]
-        for at in queue.unpayable():
-            entry = self._remove(queue, queue.txs[at])
+        for unpayable_nonce in queue.unaffordable_nonces():
+            entry = self._remove(queue, queue.txs[unpayable_nonce])
             detail = f"balance {balance}, tx cost {entry.info.max_cost}"
-            dropped.append(Dropped.of(entry, DropReason.UNPAYABLE, detail))
-        return dropped + self._trim(queue)
+            dropped.append(
+                DroppedTransaction.from_entry(entry, DropReason.UNPAYABLE, detail)
+            )
+        return dropped + self._trim_sender(queue)
 
     def drop(
         self, tx_hash: Hash32, reason: DropReason, detail: str = ""
-    ) -> list[Dropped]:
+    ) -> list[DroppedTransaction]:
         """Remove a transaction from the pool. The sender's transactions with higher
         nonces cannot be executed until another transaction fills the gap.
         """
@@ -420,12 +448,15 @@ class TxPool:
             return []
         queue = self._queues[entry.info.sender]
         self._remove(queue, entry)
-        dropped = [Dropped.of(entry, reason, detail), *self._trim(queue)]
+        dropped = [
+            DroppedTransaction.from_entry(entry, reason, detail),
+            *self._trim_sender(queue),
+        ]
         if not queue.txs:
             del self._queues[queue.address]
-        return self._record(dropped)
+        return self._record_drops(dropped)
 
-    def quarantine(self, tx_hash: Hash32, reason: str) -> list[Dropped]:
+    def quarantine(self, tx_hash: Hash32, reason: str) -> list[DroppedTransaction]:
         """Remove a transaction whose execution failed unexpectedly, and refuse it from
         peers for QUARANTINE_MS.
 
@@ -439,7 +470,7 @@ class TxPool:
         self._quarantined[tx_hash] = reason, self._expired_at_ms + QUARANTINE_MS
         return self.drop(tx_hash, DropReason.QUARANTINED, reason)
 
-    def set_gas_limit(self, gas: int) -> list[Dropped]:
+    def set_gas_limit(self, gas: int) -> list[DroppedTransaction]:
         """Set the maximum gas limit of a transaction, and drop the pending transactions
         that exceed it.
         """
@@ -450,16 +481,18 @@ class TxPool:
             dropped += self.drop(entry.info.hash, DropReason.INVALID, detail)
         return dropped
 
-    def expire(self, at_ms: int) -> list[Dropped]:
+    def expire(self, at_ms: int) -> list[DroppedTransaction]:
         """Drop expired transactions, checking at most once per EXPIRE_INTERVAL_MS."""
-        return self._record(self._expire(at_ms))
+        return self._record_drops(self._expire(at_ms))
 
-    def _record(self, dropped: list[Dropped]) -> list[Dropped]:
+    def _record_drops(
+        self, dropped: list[DroppedTransaction]
+    ) -> list[DroppedTransaction]:
         if dropped:
             self.drops.record(dropped)
         return dropped
 
-    def _expire(self, at_ms: int) -> list[Dropped]:
+    def _expire(self, at_ms: int) -> list[DroppedTransaction]:
         if at_ms - self._expired_at_ms < EXPIRE_INTERVAL_MS:
             return []
         self._expired_at_ms = at_ms
@@ -474,59 +507,63 @@ class TxPool:
             if entry.at_ms <= (oldest_gapped if is_gapped else oldest):
                 late.append((queue, entry))
         dropped = [
-            Dropped.of(entry, DropReason.EXPIRED, queue.gap_before(entry.info))
+            DroppedTransaction.from_entry(
+                entry, DropReason.EXPIRED, queue.describe_nonce_gap(entry.info)
+            )
             for queue, entry in late
         ]
         for queue, entry in late:
             self._remove(queue, entry)
         for queue, _ in late:
-            dropped += self._trim(queue)
+            dropped += self._trim_sender(queue)
         if late:
-            self._forget_empty()
+            self._remove_empty_queues()
         return dropped
 
-    def _advance(self, queue: SenderQueue, nonce: int) -> list[Entry]:
-        before = queue.gapped
+    def _advance_nonce(self, queue: SenderQueue, nonce: int) -> list[PoolEntry]:
+        before = queue.gapped_count
         used = queue.advance(nonce)
-        self._gapped += queue.gapped - before
-        self._leave(used)
+        self._gapped_count += queue.gapped_count - before
+        self._unindex(used)
         return used
 
-    def _remove(self, queue: SenderQueue, entry: Entry) -> Entry:
-        before = queue.gapped
+    def _remove(self, queue: SenderQueue, entry: PoolEntry) -> PoolEntry:
+        before = queue.gapped_count
         queue.remove(entry.info.nonce)
-        self._gapped += queue.gapped - before
-        self._leave([entry])
+        self._gapped_count += queue.gapped_count - before
+        self._unindex([entry])
         return entry
 
-    def _leave(self, entries: Iterable[Entry]) -> None:
+    def _unindex(self, entries: Iterable[PoolEntry]) -> None:
         for info, raw, _, _ in entries:
             del self._entries[info.hash]
             self._local.pop(info.hash, None)
             self._bytes -= len(raw)
 
-    def _trim(self, queue: SenderQueue) -> list[Dropped]:
+    def _trim_sender(self, queue: SenderQueue) -> list[DroppedTransaction]:
         """Evict a sender's transactions, highest nonce first, until the number of
         transactions behind nonce gaps is within the limits again.
         """
         dropped = []
-        while queue.gapped and (
-            queue.gapped > self.limits.gapped_per_sender
-            or self._gapped > self.limits.gapped
+        while queue.gapped_count and (
+            queue.gapped_count > self.limits.gapped_per_sender
+            or self._gapped_count > self.limits.max_gapped
         ):
-            dropped.append(Dropped.evicted(self._remove(queue, queue.tail())))
+            dropped.append(
+                DroppedTransaction.evicted(self._remove(queue, queue.last_entry()))
+            )
         return dropped
 
-    def _forget_empty(self) -> None:
+    def _remove_empty_queues(self) -> None:
         self._queues = {at: queue for at, queue in self._queues.items() if queue.txs}
 
 
-def _content(queues: Iterable[SenderQueue]) -> Content:
+def _content(queues: Iterable[SenderQueue]) -> PoolContent:
     pending = {}
     queued = {}
     for queue in queues:
         if queue.ready_end > queue.nonce:
-            pending[queue.address] = queue.ready()
-        if queue.gapped:
-            queued[queue.address] = queue.waiting()
-    return Content(pending, queued)
+            pending[queue.address] = queue.executable_entries()
+        if queue.gapped_count:
+            queued[queue.address] = queue.gapped_entries()
+    return PoolContent(pending, queued)

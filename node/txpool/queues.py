@@ -15,7 +15,7 @@ from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.primitives.types import Address, Hash32
 
 
-class Entry(NamedTuple):
+class PoolEntry(NamedTuple):
     """A pending transaction, with the sequence number and time of its admission."""
 
     info: TxInfo
@@ -44,7 +44,7 @@ class Refusal(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Admission:
+class AdmissionResult:
     """The result of trying to add one transaction to the pool. The transaction was
     accepted if `refusal` is None.
     """
@@ -69,7 +69,7 @@ class Admission:
         return f"{self.refusal}: {self.detail}" if self.detail else str(self.refusal)
 
 
-ADMITTED = Admission()
+ADMITTED = AdmissionResult()
 
 
 class DropReason(StrEnum):
@@ -86,7 +86,7 @@ class DropReason(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Dropped:
+class DroppedTransaction:
     """A transaction that left the pool without being included."""
 
     hash: Hash32
@@ -103,16 +103,20 @@ class Dropped:
         return f"{self.reason}: {self.detail}" if self.detail else str(self.reason)
 
     @classmethod
-    def of(cls, entry: Entry, reason: DropReason, detail: str = "") -> "Dropped":
-        """Return a `Dropped` record for a transaction removed from the pool."""
+    def from_entry(
+        cls, entry: PoolEntry, reason: DropReason, detail: str = ""
+    ) -> "DroppedTransaction":
+        """Return a `DroppedTransaction` record for a transaction removed from
+        the pool.
+        """
         return cls(entry.info.hash, reason, detail, entry.raw)
 
     @classmethod
-    def evicted(cls, entry: Entry) -> "Dropped":
-        """Return a `Dropped` record for a transaction that was evicted from a full
-        pool.
+    def evicted(cls, entry: PoolEntry) -> "DroppedTransaction":
+        """Return a `DroppedTransaction` record for a transaction that was evicted from
+        a full pool.
         """
-        return cls.of(entry, DropReason.EVICTED)
+        return cls.from_entry(entry, DropReason.EVICTED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,8 +127,8 @@ class AddResult:
     `dropped` lists the transactions that the call removed from the pool.
     """
 
-    admissions: list[Admission]
-    dropped: list[Dropped]
+    admissions: list[AdmissionResult]
+    dropped: list[DroppedTransaction]
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,13 +140,13 @@ class Selection:
 
 
 @dataclass(frozen=True, slots=True)
-class Content:
+class PoolContent:
     """The pool's transactions by sender, in nonce order. `pending` holds the executable
     ones and `queued` those behind a nonce gap.
     """
 
-    pending: dict[Address, list[Entry]]
-    queued: dict[Address, list[Entry]]
+    pending: dict[Address, list[PoolEntry]]
+    queued: dict[Address, list[PoolEntry]]
 
 
 def effective_tip(info: TxInfo, base_fee: int) -> int:
@@ -210,7 +214,7 @@ class PoolLimits:
     smaller if fewer transactions have a lower priority than the incoming transaction.
     """
 
-    def room(self, is_local: bool, is_first: bool = False) -> tuple[int, int]:
+    def capacity(self, is_local: bool, is_first: bool = False) -> tuple[int, int]:
         """Return the (transaction count, bytes) up to which the pool accepts a new
         transaction.
 
@@ -222,15 +226,15 @@ class PoolLimits:
         return int(self.transactions * share), int(self.bytes * share)
 
     @property
-    def gapped(self) -> int:
+    def max_gapped(self) -> int:
         """Return the maximum number of transactions behind nonce gaps, over all
         senders.
         """
         return int(self.transactions * self.gapped_share)
 
-    def never_included(
+    def permanent_refusal(
         self, info: TxInfo, size: int, base_fee: int
-    ) -> Admission | None:
+    ) -> AdmissionResult | None:
         """Return a refusal if no block could ever include the transaction, and
         otherwise None.
 
@@ -239,19 +243,19 @@ class PoolLimits:
         """
         if info.gas_limit > self.transaction_gas:
             detail = f"gas {info.gas_limit}, limit {self.transaction_gas}"
-            return Admission(Refusal.GAS_LIMIT, detail)
+            return AdmissionResult(Refusal.GAS_LIMIT, detail)
         if size > self.transaction_bytes:
             detail = f"{size} bytes, limit {self.transaction_bytes}"
-            return Admission(Refusal.OVERSIZED, detail)
+            return AdmissionResult(Refusal.OVERSIZED, detail)
         if info.priority_fee < self.min_priority_fee:
             detail = (
                 f"priority fee {info.priority_fee}, minimum {self.min_priority_fee}"
             )
-            return Admission(Refusal.UNDERPRICED, detail)
+            return AdmissionResult(Refusal.UNDERPRICED, detail)
         lowest = min(LOWEST_BASE_FEE, base_fee)
         if info.max_fee < lowest:
             detail = f"max fee {info.max_fee}, the base fee stays at {lowest} or above"
-            return Admission(Refusal.UNDERPRICED, detail)
+            return AdmissionResult(Refusal.UNDERPRICED, detail)
         return None
 
 
@@ -272,14 +276,14 @@ class SenderQueue:
         self.balance = balance
         self.ready_end = nonce
         self.cost = 0
-        self.txs: dict[int, Entry] = {}
+        self.txs: dict[int, PoolEntry] = {}
 
     @property
-    def gapped(self) -> int:
+    def gapped_count(self) -> int:
         """Return the number of transactions behind a nonce gap."""
         return len(self.txs) - (self.ready_end - self.nonce)
 
-    def put(self, entry: Entry) -> None:
+    def put(self, entry: PoolEntry) -> None:
         """Add a transaction. Its nonce must not be in the queue yet, and must not be
         below the account's next nonce.
         """
@@ -287,16 +291,16 @@ class SenderQueue:
         self.txs[nonce] = entry
         self.cost += entry.info.max_cost
         if nonce == self.ready_end:
-            self._extend()
+            self._extend_executable()
 
-    def replace(self, entry: Entry) -> Entry:
+    def replace(self, entry: PoolEntry) -> PoolEntry:
         """Replace the entry that has the same nonce, and return the old entry."""
         old = self.txs[entry.info.nonce]
         self.txs[entry.info.nonce] = entry
         self.cost += entry.info.max_cost - old.info.max_cost
         return old
 
-    def remove(self, nonce: int) -> Entry:
+    def remove(self, nonce: int) -> PoolEntry:
         """Remove and return the transaction with this nonce. Any transactions with
         higher nonces are then behind a nonce gap.
         """
@@ -306,14 +310,14 @@ class SenderQueue:
             self.ready_end = nonce
         return entry
 
-    def advance(self, nonce: int) -> list[Entry]:
+    def advance(self, nonce: int) -> list[PoolEntry]:
         """Set the account's next nonce to the higher value `nonce`. Remove the
         transactions with lower nonces, and return them in nonce order.
         """
         if nonce <= self.nonce:
             return []
-        gone = range(self.nonce, min(nonce, self.ready_end))
-        used = [self.txs.pop(at) for at in gone]
+        consumed_nonces = range(self.nonce, min(nonce, self.ready_end))
+        used = [self.txs.pop(at) for at in consumed_nonces]
         if nonce > self.ready_end:
             late = sorted(at for at in self.txs if at < nonce)
             used += [self.txs.pop(at) for at in late]
@@ -321,10 +325,10 @@ class SenderQueue:
         self.nonce = nonce
         if nonce >= self.ready_end:
             self.ready_end = nonce
-            self._extend()
+            self._extend_executable()
         return used
 
-    def displaced_by(self, nonce: int, more: int) -> list[Entry] | None:
+    def displaced_by(self, nonce: int, more: int) -> list[PoolEntry] | None:
         """Return the transactions to remove so that the sender can afford a new
         transaction. Return None if no removal would be enough.
 
@@ -336,19 +340,19 @@ class SenderQueue:
         transactions could otherwise reserve the sender's whole balance. The sender
         could then never pay for the transaction that fills the gap.
         """
-        over = self.cost + more - self.balance
-        if over <= 0:
+        shortfall = self.cost + more - self.balance
+        if shortfall <= 0:
             return []
         if nonce > self.ready_end:
             return None
-        gone: list[Entry] = []
-        behind = [entry for entry in self.waiting() if entry.info.nonce > nonce]
-        while over > 0 and behind:
-            gone.append(behind.pop())
-            over -= gone[-1].info.max_cost
-        return gone if over <= 0 else None
+        displaced: list[PoolEntry] = []
+        behind = [entry for entry in self.gapped_entries() if entry.info.nonce > nonce]
+        while shortfall > 0 and behind:
+            displaced.append(behind.pop())
+            shortfall -= displaced[-1].info.max_cost
+        return displaced if shortfall <= 0 else None
 
-    def insufficient(self, more: int) -> Admission:
+    def insufficient_funds_refusal(self, more: int) -> AdmissionResult:
         """Return an "insufficient funds" refusal for a new transaction.
 
         The argument `more` is an amount in wei: how much the new transaction would
@@ -359,17 +363,17 @@ class SenderQueue:
             f"balance {self.balance}, queued cost {self.cost}, tx cost {more}, "
             f"overshot {overshot}"
         )
-        return Admission(Refusal.INSUFFICIENT_FUNDS, detail)
+        return AdmissionResult(Refusal.INSUFFICIENT_FUNDS, detail)
 
-    def gap_before(self, info: TxInfo) -> str:
+    def describe_nonce_gap(self, info: TxInfo) -> str:
         """Describe the nonce gap that blocks a transaction; "" if there is none."""
         if info.nonce < self.ready_end:
             return ""
         return f"the sender's transaction with nonce {self.ready_end} is missing"
 
-    def obstacle(self, info: TxInfo, base_fee: int) -> str:
+    def exclusion_reason(self, info: TxInfo, base_fee: int) -> str:
         """Return why a pending transaction cannot be in the next block, or ""."""
-        if gap := self.gap_before(info):
+        if gap := self.describe_nonce_gap(info):
             return gap
         for nonce in range(self.nonce, info.nonce + 1):
             if (max_fee := self.txs[nonce].info.max_fee) < base_fee:
@@ -379,41 +383,41 @@ class SenderQueue:
                 )
         return ""
 
-    def unpayable(self) -> list[int]:
+    def unaffordable_nonces(self) -> list[int]:
         """Return the nonces, highest first, of the transactions that each cost more
         than the balance.
         """
         if self.cost <= self.balance:
             return []
-        found = [
+        unpayable_nonces = [
             at for at, entry in self.txs.items() if entry.info.max_cost > self.balance
         ]
-        return sorted(found, reverse=True)
+        return sorted(unpayable_nonces, reverse=True)
 
-    def tail(self) -> Entry:
+    def last_entry(self) -> PoolEntry:
         """Return the sender's transaction with the highest nonce. Removing that one
         creates no nonce gap.
         """
-        if self.gapped:
+        if self.gapped_count:
             return self.txs[max(self.txs)]
         return self.txs[self.ready_end - 1]
 
-    def ready(self) -> list[Entry]:
+    def executable_entries(self) -> list[PoolEntry]:
         """Return the executable entries in nonce order."""
         return [self.txs[at] for at in range(self.nonce, self.ready_end)]
 
-    def waiting(self) -> list[Entry]:
+    def gapped_entries(self) -> list[PoolEntry]:
         """Return the entries behind a nonce gap in nonce order."""
         return [self.txs[at] for at in sorted(self.txs) if at >= self.ready_end]
 
-    def _extend(self) -> None:
+    def _extend_executable(self) -> None:
         end = self.ready_end
         while end in self.txs:
             end += 1
         self.ready_end = end
 
 
-def best(
+def select_best(
     queues: Iterable[SenderQueue], gas: int, max_bytes: int, base_fee: int
 ) -> Selection:
     """Return the best executable transactions that could fit into a block.
@@ -427,39 +431,39 @@ def best(
     the earlier arrival wins. So even with free gas, a flood from one sender cannot
     delay another sender's first transaction.
     """
-    chosen = Selection([], [])
+    selection = Selection([], [])
     # Heap items are (-tip, position among the sender's transactions, arrival number,
     # nonce, queue, entry). Arrival numbers are unique, so the fields after them are
     # never compared.
-    heap: list[tuple[int, int, int, int, SenderQueue, Entry]] = []
+    heap: list[tuple[int, int, int, int, SenderQueue, PoolEntry]] = []
     for queue in queues:
-        if is_payable(queue, base_fee):
+        if covers_base_fee(queue, base_fee):
             entry = queue.txs[queue.nonce]
             tip = effective_tip(entry.info, base_fee)
             heap.append((-tip, 0, entry.seq, queue.nonce, queue, entry))
     heapq.heapify(heap)
     while heap and gas >= MINIMUM_GAS:
-        _, place, _, nonce, queue, (info, raw, _, _) = heap[0]
+        _, queue_position, _, nonce, queue, (info, raw, _, _) = heap[0]
         if info.gas_limit > gas or len(raw) > max_bytes:
             heapq.heappop(heap)
             continue
         gas -= MINIMUM_GAS
         max_bytes -= len(raw)
-        chosen.hashes.append(info.hash)
-        chosen.raws.append(raw)
+        selection.hashes.append(info.hash)
+        selection.raws.append(raw)
         nonce += 1
         if nonce < queue.ready_end:
             entry = queue.txs[nonce]
             tip = effective_tip(entry.info, base_fee)
             if tip >= 0:
-                following = (-tip, place + 1, entry.seq, nonce, queue, entry)
+                following = (-tip, queue_position + 1, entry.seq, nonce, queue, entry)
                 heapq.heapreplace(heap, following)
                 continue
         heapq.heappop(heap)
-    return chosen
+    return selection
 
 
-def is_payable(queue: SenderQueue, base_fee: int) -> bool:
+def covers_base_fee(queue: SenderQueue, base_fee: int) -> bool:
     """Return whether the queue holds a transaction with the account's next nonce, and
     that transaction's max fee covers the base fee.
     """
@@ -475,7 +479,7 @@ If the incoming transaction's sender has N pending transactions, only senders wi
 than FLOOD_FACTOR * N lose one.
 """
 
-SMALL_BYTES = 3_000
+PROTECTED_SIZE_BYTES = 3_000
 """Size up to which a local client's transaction is protected from eviction even while
 it waits for a missing nonce.
 
@@ -483,7 +487,7 @@ The pool limits the number of such waiting transactions, so small ones cannot fi
 pool.
 """
 
-Rank: TypeAlias = tuple[int, int, int]
+EvictionRank: TypeAlias = tuple[int, int, int]
 """A transaction's priority for staying in a full pool; the lowest is evicted first.
 
 The tuple is (1 if executable else 0, effective tip, minus the number of the sender's
@@ -491,8 +495,11 @@ pending transactions).
 """
 
 
-def rank(info: TxInfo, queue: SenderQueue, count: int, base_fee: int) -> Rank:
-    """Return the eviction priority (`Rank`) of a sender's highest-nonce transaction.
+def eviction_rank(
+    info: TxInfo, queue: SenderQueue, count: int, base_fee: int
+) -> EvictionRank:
+    """Return the eviction priority (`EvictionRank`) of a sender's highest-nonce
+    transaction.
 
     `count` is the number of that sender's transactions, including this one.
     """
@@ -500,12 +507,12 @@ def rank(info: TxInfo, queue: SenderQueue, count: int, base_fee: int) -> Rank:
     return executable, effective_tip(info, base_fee), -count
 
 
-def worse_than(
-    newcomer: Rank,
+def eviction_candidates(
+    newcomer: EvictionRank,
     queues: Iterable[SenderQueue],
     base_fee: int,
     local: Container[Hash32] = (),
-) -> Iterator[tuple[SenderQueue, Entry]]:
+) -> Iterator[tuple[SenderQueue, PoolEntry]]:
     """Yield the transactions that may be evicted to make room for a new one, lowest
     priority first. The caller must remove each one before requesting the next.
 
@@ -520,33 +527,35 @@ def worse_than(
     A transaction from this node's own clients may exist on no other node. It is evicted
     only for a higher tip, unless it is large and behind a nonce gap.
     """
-    heap: list[tuple[Rank, int, SenderQueue]] = []
+    heap: list[tuple[EvictionRank, int, SenderQueue]] = []
     for queue in queues:
         if queue.txs:
-            heap.append(_ranked(queue, base_fee, local))
+            heap.append(_eviction_heap_item(queue, base_fee, local))
     heapq.heapify(heap)
     while heap:
         worst, _, queue = heap[0]
-        if not is_evicted_for(worst, newcomer):
+        if not can_evict_for(worst, newcomer):
             return
-        yield queue, queue.tail()
+        yield queue, queue.last_entry()
         if queue.txs:
-            heapq.heapreplace(heap, _ranked(queue, base_fee, local))
+            heapq.heapreplace(heap, _eviction_heap_item(queue, base_fee, local))
         else:
             heapq.heappop(heap)
 
 
 def worst_rank(
     queues: Iterable[SenderQueue], base_fee: int, local: Container[Hash32] = ()
-) -> Rank | None:
+) -> EvictionRank | None:
     """Return the eviction priority of the transaction that would be evicted first, or
     None if the pool is empty.
     """
-    ranks = (_ranked(queue, base_fee, local)[0] for queue in queues if queue.txs)
+    ranks = (
+        _eviction_heap_item(queue, base_fee, local)[0] for queue in queues if queue.txs
+    )
     return min(ranks, default=None)
 
 
-def is_evicted_for(worst: Rank, newcomer: Rank) -> bool:
+def can_evict_for(worst: EvictionRank, newcomer: EvictionRank) -> bool:
     """Return whether a pending transaction may be evicted to make room for a new one.
 
     `worst` is the eviction priority of the pending transaction, and `newcomer` is that
@@ -557,24 +566,26 @@ def is_evicted_for(worst: Rank, newcomer: Rank) -> bool:
     return -worst[2] > FLOOD_FACTOR * -newcomer[2]
 
 
-def _ranked(
+def _eviction_heap_item(
     queue: SenderQueue, base_fee: int, local: Container[Hash32]
-) -> tuple[Rank, int, SenderQueue]:
+) -> tuple[EvictionRank, int, SenderQueue]:
     """Return the eviction heap item for a sender's highest-nonce transaction. Among
     equal priorities, the transaction that arrived last is evicted first.
     """
-    entry = queue.tail()
-    executable, tip, count = rank(entry.info, queue, len(queue.txs), base_fee)
-    if entry.info.hash in local and (executable or len(entry.raw) <= SMALL_BYTES):
+    entry = queue.last_entry()
+    executable, tip, count = eviction_rank(entry.info, queue, len(queue.txs), base_fee)
+    if entry.info.hash in local and (
+        executable or len(entry.raw) <= PROTECTED_SIZE_BYTES
+    ):
         executable, count = 1, 0
     return (executable, tip, count), -entry.seq, queue
 
 
 def refuse_evicted(
     entries: Sequence[tuple[TxInfo, bytes]],
-    admissions: list[Admission],
-    dropped: Sequence[Dropped],
-) -> list[Dropped]:
+    admissions: list[AdmissionResult],
+    dropped: Sequence[DroppedTransaction],
+) -> list[DroppedTransaction]:
     """Report transactions as refused if they were accepted and then evicted within the
     same batch.
 
@@ -586,7 +597,7 @@ def refuse_evicted(
         if admissions[position].ok and info.hash in evicted:
             del evicted[info.hash]
             detail = "a later transaction of the same batch evicted it"
-            admissions[position] = Admission(Refusal.POOL_FULL, detail)
+            admissions[position] = AdmissionResult(Refusal.POOL_FULL, detail)
     return [
         item
         for item in dropped
@@ -609,7 +620,7 @@ class ReplacementRule:
     price_bump_percent: int
     stuck_ms: int
 
-    def outbids(self, info: TxInfo, old: Entry, at_ms: int) -> bool:
+    def outbids(self, info: TxInfo, old: PoolEntry, at_ms: int) -> bool:
         """Return whether the new transaction `info` may replace the pending transaction
         `old` at time `at_ms`.
         """

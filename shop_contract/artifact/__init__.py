@@ -27,7 +27,7 @@ from chandlery.shop_contract.rules.orders import Status
 
 
 @dataclass(frozen=True)
-class Artifact:
+class ContractArtifact:
     """A compiled contract.
 
     `abi` is the standard JSON ABI. `bytecode` is the creation code; its constructor
@@ -47,13 +47,13 @@ class Artifact:
 
 
 @cache
-def load_artifact() -> Artifact:
+def load_artifact() -> ContractArtifact:
     """Load the compiled contract that ships with this package. The result is cached and
     shared, so callers must not modify it.
     """
     text = (files("chandlery.shop_contract") / "artifact" / "Shop.json").read_text()
     document = json.loads(text)
-    return Artifact(
+    return ContractArtifact(
         abi=document["abi"],
         bytecode=bytes.fromhex(document["bytecode"].removeprefix("0x")),
         deployed_bytecode=bytes.fromhex(
@@ -76,7 +76,7 @@ def interface() -> list[dict[str, Any]]:
 
 # Maps the contract's numeric order status to a `Status`. 0 means that the order does
 # not exist.
-STATUSES: tuple[Status | None, ...] = (None, *Status)
+STATUS_BY_INDEX: tuple[Status | None, ...] = (None, *Status)
 
 _ERROR_SELECTOR = bytes.fromhex("08c379a0")  # The selector of Error(string).
 
@@ -85,7 +85,7 @@ def encode_call(function: str, *arguments: object) -> bytes:
     """Return the ABI-encoded call data for a contract function. Raises KeyError if no
     function has this name and number of arguments.
     """
-    selector, types = _signature(function, len(arguments))
+    selector, types = _selector_and_types(function, len(arguments))
     return selector + abi_encode(types, arguments)
 
 
@@ -93,11 +93,11 @@ def decode_result(function: str, data: bytes) -> Any:
     """Decode a contract function's return value, or return None if the function has
     none. Structs are decoded as dictionaries.
     """
-    entry = next(e for (name, _), e in _functions().items() if name == function)
+    entry = next(e for (name, _), e in _function_abis().items() if name == function)
     if not entry["outputs"]:
         return None
-    values = abi_decode(_types(entry["outputs"]), data)
-    (value,) = _named(entry["outputs"], values)
+    values = abi_decode(_abi_types(entry["outputs"]), data)
+    (value,) = _name_decoded_values(entry["outputs"], values)
     return value
 
 
@@ -120,17 +120,17 @@ def decode_event(
     """Decode a log entry into its event name and fields. Return None if it is not one
     of this contract's events.
     """
-    entry = _events().get(topics[0]) if topics else None
+    entry = _event_abis_by_topic().get(topics[0]) if topics else None
     if entry is None:
         return None
     indexed = [item for item in entry["inputs"] if item["indexed"]]
-    plain = [item for item in entry["inputs"] if not item["indexed"]]
+    unindexed = [item for item in entry["inputs"] if not item["indexed"]]
     fields = {
         item["name"]: abi_decode([item["type"]], topic)[0]
         for item, topic in zip(indexed, topics[1:], strict=True)
     }
-    values = abi_decode(_types(plain), data)
-    fields.update({i["name"]: v for i, v in zip(plain, values, strict=True)})
+    values = abi_decode(_abi_types(unindexed), data)
+    fields.update({i["name"]: v for i, v in zip(unindexed, values, strict=True)})
     return entry["name"], fields
 
 
@@ -138,32 +138,38 @@ def event_topic(event: str) -> bytes:
     """Return the first log topic (the signature hash) of an event, for use in log
     filters.
     """
-    return next(t for t, entry in _events().items() if entry["name"] == event)
+    return next(
+        t for t, entry in _event_abis_by_topic().items() if entry["name"] == event
+    )
 
 
-def _types(items: Sequence[Any]) -> list[str]:
+def _abi_types(items: Sequence[Any]) -> list[str]:
     return [collapse_if_tuple(item) for item in items]
 
 
-def _named(items: Sequence[Mapping[str, Any]], values: Sequence[Any]) -> list[Any]:
-    named: list[Any] = []
+def _name_decoded_values(
+    items: Sequence[Mapping[str, Any]], values: Sequence[Any]
+) -> list[Any]:
+    named_values: list[Any] = []
     for item, value in zip(items, values, strict=True):
         if not item["type"].startswith("tuple"):
-            named.append(list(value) if isinstance(value, tuple) else value)
+            named_values.append(list(value) if isinstance(value, tuple) else value)
         elif item["type"] == "tuple":
-            named.append(_struct(item["components"], value))
+            named_values.append(_struct_to_dict(item["components"], value))
         else:
-            named.append([_struct(item["components"], each) for each in value])
-    return named
+            named_values.append(
+                [_struct_to_dict(item["components"], each) for each in value]
+            )
+    return named_values
 
 
-def _struct(components: Sequence[Any], value: Sequence[Any]) -> dict[str, Any]:
+def _struct_to_dict(components: Sequence[Any], value: Sequence[Any]) -> dict[str, Any]:
     names = [item["name"] for item in components]
-    return dict(zip(names, _named(components, value), strict=True))
+    return dict(zip(names, _name_decoded_values(components, value), strict=True))
 
 
 @cache
-def _functions() -> dict[tuple[str, int], Any]:
+def _function_abis() -> dict[tuple[str, int], Any]:
     return {
         (entry["name"], len(entry["inputs"])): entry
         for entry in load_artifact().abi
@@ -172,15 +178,15 @@ def _functions() -> dict[tuple[str, int], Any]:
 
 
 @cache
-def _signature(function: str, arity: int) -> tuple[bytes, list[str]]:
+def _selector_and_types(function: str, arity: int) -> tuple[bytes, list[str]]:
     """Return a function's selector and argument types. The result is cached, because
     hashing the signature is the slowest part of encoding a call.
     """
-    entry = _functions()[function, arity]
-    return function_abi_to_4byte_selector(entry), _types(entry["inputs"])
+    entry = _function_abis()[function, arity]
+    return function_abi_to_4byte_selector(entry), _abi_types(entry["inputs"])
 
 
 @cache
-def _events() -> dict[bytes, Any]:
+def _event_abis_by_topic() -> dict[bytes, Any]:
     entries: list[Any] = [e for e in load_artifact().abi if e["type"] == "event"]
     return {event_abi_to_log_topic(entry): entry for entry in entries}

@@ -8,33 +8,33 @@ backend.
 """
 
 from chandlery.shop_contract.conformance.adapter import (
-    Ability,
     ContractAdapter,
     ContractBackend,
-    Handle,
     ModelAdapter,
+    OrderId,
     OrderView,
-    Sent,
     ShopAdapter,
+    ShopCapability,
+    TransactionOutcome,
 )
 from chandlery.shop_contract.conformance.runner import (
     OPENING,
-    Vector,
+    ConformanceVector,
     load_vectors,
     run_vector,
 )
 
 __all__ = [
     "OPENING",
-    "Ability",
+    "ConformanceVector",
     "ContractAdapter",
     "ContractBackend",
-    "Handle",
     "ModelAdapter",
+    "OrderId",
     "OrderView",
-    "Sent",
     "ShopAdapter",
-    "Vector",
+    "ShopCapability",
+    "TransactionOutcome",
     "load_vectors",
     "run_vector",
 ]

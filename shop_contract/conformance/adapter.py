@@ -23,22 +23,22 @@ from eth_account.signers.local import LocalAccount
 from eth_utils.address import to_canonical_address, to_checksum_address
 
 from chandlery.shop_contract.artifact import (
-    STATUSES,
+    STATUS_BY_INDEX,
     decode_result,
     encode_call,
     revert_reason,
 )
-from chandlery.shop_contract.deploy import DEPLOY_GAS, Sender, creation_code
-from chandlery.shop_contract.jsonrpc import JsonRpc, RpcRefusal, ShopError
+from chandlery.shop_contract.deploy import DEPLOY_GAS, TransactionSender, creation_code
+from chandlery.shop_contract.jsonrpc import JsonRpcClient, RpcRejectedError, ShopError
 from chandlery.shop_contract.rules.catalogue import Design, OptionKind, Sku
 from chandlery.shop_contract.rules.model import ModelShop
 from chandlery.shop_contract.rules.orders import Action, OrderRequest, Party, Status
 from chandlery.shop_contract.rules.reasons import Reason, Rejected
 
-Handle = int | str  # An order's id, in the format that its backend uses.
+OrderId = int | str  # An order's id, in the format that its backend uses.
 
 
-class Ability(StrEnum):
+class ShopCapability(StrEnum):
     """Optional features of a shop implementation. A test vector is skipped if it needs
     a feature that the shop lacks.
     """
@@ -67,24 +67,24 @@ class OrderView:
     deadline_s: int
 
 
-class Buying(Protocol):
+class CustomerOperations(Protocol):
     """The operations that customers perform."""
 
     def place(
         self, buyer: str, request: OrderRequest, payment: int
-    ) -> Handle | Rejected:
+    ) -> OrderId | Rejected:
         """Place and pay for an order atomically. A rejection changes nothing."""
 
     def place_batch(
         self, buyer: str, requests: Sequence[OrderRequest], payment: int
-    ) -> list[Handle] | Rejected: ...
+    ) -> list[OrderId] | Rejected: ...
 
-    def place_unpaid(self, buyer: str, request: OrderRequest) -> Handle | Rejected: ...
+    def place_unpaid(self, buyer: str, request: OrderRequest) -> OrderId | Rejected: ...
 
-    def pay(self, buyer: str, order: Handle, amount: int) -> Rejected | None: ...
+    def pay(self, buyer: str, order: OrderId, amount: int) -> Rejected | None: ...
 
     def redirect(
-        self, account: str, order: Handle, delivery: bytes
+        self, account: str, order: OrderId, delivery: bytes
     ) -> Rejected | None: ...
 
     def set_profile(self, account: str, delivery: bytes) -> Rejected | None: ...
@@ -92,13 +92,13 @@ class Buying(Protocol):
     def withdraw(self, account: str) -> int | Rejected:
         """Withdraw the account's balance and return the amount paid out."""
 
-    def act(self, account: str, action: Action, order: Handle) -> Rejected | None:
+    def act(self, account: str, action: Action, order: OrderId) -> Rejected | None:
         """Apply an action that needs no arguments besides the order, such as shipping
         it.
         """
 
 
-class Keeping(Protocol):
+class OwnerOperations(Protocol):
     """The operations that the shop's owner performs."""
 
     def add_option(
@@ -124,10 +124,10 @@ class Keeping(Protocol):
     def accept_ownership(self, account: str) -> Rejected | None: ...
 
 
-class Watching(Protocol):
+class ShopQueries(Protocol):
     """The read-only queries that anyone can make."""
 
-    def order(self, order: Handle) -> OrderView: ...
+    def order(self, order: OrderId) -> OrderView: ...
 
     def sku(self, design: Design) -> Sku | None:
         """Return the price and stock of a candle design, or None if the design's shape,
@@ -140,27 +140,27 @@ class Watching(Protocol):
 
     def escrowed(self) -> int: ...
 
-    def unknown_order(self) -> Handle:
+    def unknown_order(self) -> OrderId:
         """Return a well-formed order id that does not belong to any order."""
 
     def now_s(self) -> int: ...
 
     def wait(self, seconds: int) -> None:
         """Advance the shop's clock by exactly `seconds`. Only shops with
-        `Ability.FROZEN_TIME` support this.
+        `ShopCapability.FROZEN_TIME` support this.
         """
 
 
-class ShopAdapter(Buying, Keeping, Watching, Protocol):
+class ShopAdapter(CustomerOperations, OwnerOperations, ShopQueries, Protocol):
     """A shop under test. It starts empty and belongs to the account "owner"."""
 
-    abilities: frozenset[Ability]
+    abilities: frozenset[ShopCapability]
 
 
 class ModelAdapter:
     """A `ShopAdapter` for the in-memory reference model."""
 
-    abilities = frozenset(Ability)
+    abilities = frozenset(ShopCapability)
 
     def __init__(self, now_s: int = 1_750_000_000) -> None:
         self.shop = shop = ModelShop(owner="owner", now_s=now_s)
@@ -174,33 +174,35 @@ class ModelAdapter:
 
     def place_batch(
         self, buyer: str, requests: Sequence[OrderRequest], payment: int
-    ) -> list[Handle] | Rejected:
+    ) -> list[OrderId] | Rejected:
         first = self.shop.place_batch(buyer, requests, payment)
         if isinstance(first, Rejected):
             return first
         return list(range(first, first + len(requests)))
 
-    def pay(self, buyer: str, order: Handle, amount: int) -> Rejected | None:
+    def pay(self, buyer: str, order: OrderId, amount: int) -> Rejected | None:
         return self.shop.pay(buyer, int(order), amount)
 
-    def redirect(self, account: str, order: Handle, delivery: bytes) -> Rejected | None:
+    def redirect(
+        self, account: str, order: OrderId, delivery: bytes
+    ) -> Rejected | None:
         return self.shop.redirect(account, int(order), delivery)
 
-    def act(self, account: str, action: Action, order: Handle) -> Rejected | None:
+    def act(self, account: str, action: Action, order: OrderId) -> Rejected | None:
         return self.shop.act(account, action, int(order))
 
-    def order(self, order: Handle) -> OrderView:
-        found = self.shop.order(int(order))
-        if found is None:
+    def order(self, order: OrderId) -> OrderView:
+        stored_order = self.shop.order(int(order))
+        if stored_order is None:
             raise LookupError(f"there is no order {order}")
         return OrderView(
-            status=found.status,
-            buyer=found.buyer,
-            design=found.design,
-            quantity=found.quantity,
-            total=found.total,
-            catalogue_version=found.catalogue_version,
-            deadline_s=found.deadline_s,
+            status=stored_order.status,
+            buyer=stored_order.buyer,
+            design=stored_order.design,
+            quantity=stored_order.quantity,
+            total=stored_order.total,
+            catalogue_version=stored_order.catalogue_version,
+            deadline_s=stored_order.deadline_s,
         )
 
     def sku(self, design: Design) -> Sku | None:
@@ -215,7 +217,7 @@ class ModelAdapter:
     def escrowed(self) -> int:
         return self.shop.escrowed
 
-    def unknown_order(self) -> Handle:
+    def unknown_order(self) -> OrderId:
         return len(self.shop.orders) + 1
 
     def now_s(self) -> int:
@@ -226,7 +228,7 @@ class ModelAdapter:
 
 
 @dataclass(frozen=True, slots=True)
-class Sent:
+class TransactionOutcome:
     """The outcome of a transaction, with its return data or revert data."""
 
     success: bool
@@ -236,9 +238,9 @@ class Sent:
 class ContractBackend(Protocol):
     """Executes calls to a deployed, empty shop whose owner is the account "owner"."""
 
-    def send(self, account: str, data: bytes, value: int) -> Sent: ...
+    def send(self, account: str, data: bytes, value: int) -> TransactionOutcome: ...
 
-    def call(self, data: bytes) -> Sent: ...
+    def call(self, data: bytes) -> TransactionOutcome: ...
 
     def address(self, account: str) -> bytes:
         """Return the 20-byte address of a named, funded account."""
@@ -255,82 +257,84 @@ class ContractAdapter:
     Leave FROZEN_TIME out of `abilities` if the backend's clock runs in real time.
     """
 
-    ABILITIES = frozenset(Ability) - {Ability.TWO_STEPS}
+    ABILITIES = frozenset(ShopCapability) - {ShopCapability.TWO_STEPS}
 
     def __init__(
         self,
         backend: ContractBackend,
-        abilities: frozenset[Ability] = ABILITIES,
+        abilities: frozenset[ShopCapability] = ABILITIES,
     ) -> None:
         self._backend = backend
         self.abilities = abilities
 
     def place(
         self, buyer: str, request: OrderRequest, payment: int
-    ) -> Handle | Rejected:
-        answer = self._send(buyer, payment, "place", *request_tuple(request))
+    ) -> OrderId | Rejected:
+        answer = self._send(buyer, payment, "place", *request_to_abi_tuple(request))
         return answer if isinstance(answer, Rejected) else int(answer)
 
     def place_batch(
         self, buyer: str, requests: Sequence[OrderRequest], payment: int
-    ) -> list[Handle] | Rejected:
-        tuples = [request_tuple(request) for request in requests]
+    ) -> list[OrderId] | Rejected:
+        tuples = [request_to_abi_tuple(request) for request in requests]
         first = self._send(buyer, payment, "place_batch", tuples)
         if isinstance(first, Rejected):
             return first
         return list(range(first, first + len(tuples)))
 
-    def place_unpaid(self, buyer: str, request: OrderRequest) -> Handle | Rejected:
+    def place_unpaid(self, buyer: str, request: OrderRequest) -> OrderId | Rejected:
         raise NotImplementedError("the contract takes orders only with their payment")
 
-    def pay(self, buyer: str, order: Handle, amount: int) -> Rejected | None:
+    def pay(self, buyer: str, order: OrderId, amount: int) -> Rejected | None:
         raise NotImplementedError("the contract takes orders only with their payment")
 
-    def redirect(self, account: str, order: Handle, delivery: bytes) -> Rejected | None:
-        return self._do(account, "redirect", order, delivery)
+    def redirect(
+        self, account: str, order: OrderId, delivery: bytes
+    ) -> Rejected | None:
+        return self._transact(account, "redirect", order, delivery)
 
     def set_profile(self, account: str, delivery: bytes) -> Rejected | None:
-        return self._do(account, "set_profile", delivery)
+        return self._transact(account, "set_profile", delivery)
 
     def withdraw(self, account: str) -> int | Rejected:
         answer = self._send(account, 0, "withdraw")
         return answer if isinstance(answer, Rejected) else int(answer)
 
-    def act(self, account: str, action: Action, order: Handle) -> Rejected | None:
-        return self._do(account, action.value, order)
+    def act(self, account: str, action: Action, order: OrderId) -> Rejected | None:
+        return self._transact(account, action.value, order)
 
     def add_option(self, account: str, kind: OptionKind, name: str) -> Rejected | None:
-        return self._do(account, "add_option", list(OptionKind).index(kind), name)
+        return self._transact(account, "add_option", list(OptionKind).index(kind), name)
 
     def set_prices(
         self, account: str, prices: Sequence[tuple[Design, int]]
     ) -> Rejected | None:
-        return self._do(account, "set_prices", change_tuples(prices))
+        return self._transact(account, "set_prices", changes_to_abi_tuples(prices))
 
     def adjust_stock(
         self, account: str, changes: Sequence[tuple[Design, int]]
     ) -> Rejected | None:
-        return self._do(account, "adjust_stock", change_tuples(changes))
+        return self._transact(account, "adjust_stock", changes_to_abi_tuples(changes))
 
     def set_paused(self, account: str, paused: bool) -> Rejected | None:
-        return self._do(account, "set_paused", paused)
+        return self._transact(account, "set_paused", paused)
 
     def set_role(
         self, account: str, party: Party, holder: str, enabled: bool
     ) -> Rejected | None:
         address = self._backend.address(holder)
-        return self._do(account, f"set_{party.value}", address, enabled)
+        return self._transact(account, f"set_{party.value}", address, enabled)
 
     def transfer_ownership(self, account: str, new_owner: str) -> Rejected | None:
         address = self._backend.address(new_owner)
-        return self._do(account, "transfer_ownership", address)
+        return self._transact(account, "transfer_ownership", address)
 
     def accept_ownership(self, account: str) -> Rejected | None:
-        return self._do(account, "accept_ownership")
+        return self._transact(account, "accept_ownership")
 
-    def order(self, order: Handle) -> OrderView:
-        seen = self.view("order", order)
-        status = STATUSES[seen["status"]]
+    def order(self, order: OrderId) -> OrderView:
+        seen = self.call_view("order", order)
+        status = STATUS_BY_INDEX[seen["status"]]
         if status is None:
             raise LookupError(f"there is no order {order}")
         return OrderView(
@@ -347,23 +351,23 @@ class ContractAdapter:
         data = encode_call("sku", design.shape, design.size, design.scent)
         answer = self._backend.call(data)
         if not answer.success:
-            if _rejected(answer).reason is Reason.UNKNOWN_OPTION:
+            if _rejection_from_revert(answer).reason is Reason.UNKNOWN_OPTION:
                 return None
             raise RuntimeError(f"sku({design}) failed: {answer.output.hex()}")
         seen = decode_result("sku", answer.output)
         return Sku(design, seen["price"], seen["stock"])
 
     def catalogue_version(self) -> int:
-        return int(self.view("catalogue_version"))
+        return int(self.call_view("catalogue_version"))
 
     def owed(self, account: str) -> int:
-        return int(self.view("owed", self._backend.address(account)))
+        return int(self.call_view("owed", self._backend.address(account)))
 
     def escrowed(self) -> int:
-        return int(self.view("escrowed"))
+        return int(self.call_view("escrowed"))
 
-    def unknown_order(self) -> Handle:
-        return int(self.view("order_count")) + 1
+    def unknown_order(self) -> OrderId:
+        return int(self.call_view("order_count")) + 1
 
     def now_s(self) -> int:
         return self._backend.now_s()
@@ -371,7 +375,9 @@ class ContractAdapter:
     def wait(self, seconds: int) -> None:
         self._backend.wait(seconds)
 
-    def _do(self, account: str, function: str, *arguments: object) -> Rejected | None:
+    def _transact(
+        self, account: str, function: str, *arguments: object
+    ) -> Rejected | None:
         answer = self._send(account, 0, function, *arguments)
         return answer if isinstance(answer, Rejected) else None
 
@@ -379,10 +385,10 @@ class ContractAdapter:
         data = encode_call(function, *arguments)
         answer = self._backend.send(account, data, value)
         if not answer.success:
-            return _rejected(answer)
+            return _rejection_from_revert(answer)
         return decode_result(function, answer.output)
 
-    def view(self, function: str, *arguments: object) -> Any:
+    def call_view(self, function: str, *arguments: object) -> Any:
         """Return a view function's decoded result. Raises RuntimeError on a revert."""
         answer = self._backend.call(encode_call(function, *arguments))
         if not answer.success:
@@ -390,7 +396,7 @@ class ContractAdapter:
         return decode_result(function, answer.output)
 
 
-def request_tuple(request: OrderRequest) -> tuple[object, ...]:
+def request_to_abi_tuple(request: OrderRequest) -> tuple[object, ...]:
     """Convert an order request to the arguments of the contract's `place`."""
     design = request.design
     return (
@@ -404,22 +410,27 @@ def request_tuple(request: OrderRequest) -> tuple[object, ...]:
     )
 
 
-def change_tuples(changes: Sequence[tuple[Design, int]]) -> list[tuple[int, ...]]:
+def changes_to_abi_tuples(
+    changes: Sequence[tuple[Design, int]],
+) -> list[tuple[int, ...]]:
     """Convert (design, value) pairs to the tuples that the contract's `set_prices` and
     `adjust_stock` take.
     """
     return [(d.shape, d.size, d.scent, value) for d, value in changes]
 
 
-def _rejected(answer: Sent) -> Rejected:
+def _rejection_from_revert(answer: TransactionOutcome) -> Rejected:
     word = revert_reason(answer.output)
     if word is None:
         raise RuntimeError(f"rejected without a reason: 0x{answer.output.hex()}")
     return Rejected(Reason(word))
 
 
-GAS = 3_000_000
-ABILITIES = ContractAdapter.ABILITIES - {Ability.FROZEN_TIME, Ability.DEEP_POCKETS}
+GAS_LIMIT = 3_000_000
+REAL_CHAIN_CAPABILITIES = ContractAdapter.ABILITIES - {
+    ShopCapability.FROZEN_TIME,
+    ShopCapability.DEEP_POCKETS,
+}
 
 
 class NodeBackend:
@@ -440,26 +451,28 @@ class NodeBackend:
     def __init__(
         self, url: str, accounts: Sequence[LocalAccount], timeout_s: float = 30.0
     ) -> None:
-        self._rpc = JsonRpc(url)
+        self._rpc = JsonRpcClient(url)
         self._timeout_s = timeout_s
-        self._unnamed = list(accounts)
-        self._senders: dict[str, tuple[LocalAccount, Sender]] = {}
-        owner = self._sender("owner")
+        self._unassigned_accounts = list(accounts)
+        self._senders: dict[str, tuple[LocalAccount, TransactionSender]] = {}
+        owner = self._sender_for("owner")
         created = owner.receipt(owner.send(b"", creation_code(self._rpc), DEPLOY_GAS))
         self.shop = to_canonical_address(created["contractAddress"])
 
-    def send(self, account: str, data: bytes, value: int) -> Sent:
-        sender = self._sender(account)
-        sent = self._ask(data, {"from": self._name(account), "value": hex(value)})
+    def send(self, account: str, data: bytes, value: int) -> TransactionOutcome:
+        sender = self._sender_for(account)
+        sent = self._eth_call(
+            data, {"from": self._checksum_address(account), "value": hex(value)}
+        )
         if sent.success:
-            sender.receipt(sender.send(self.shop, data, GAS, value))
+            sender.receipt(sender.send(self.shop, data, GAS_LIMIT, value))
         return sent
 
-    def call(self, data: bytes) -> Sent:
-        return self._ask(data, {})
+    def call(self, data: bytes) -> TransactionOutcome:
+        return self._eth_call(data, {})
 
     def address(self, account: str) -> bytes:
-        return to_canonical_address(self._name(account))
+        return to_canonical_address(self._checksum_address(account))
 
     def now_s(self) -> int:
         block = self._rpc.call("eth_getBlockByNumber", "latest", False)
@@ -468,28 +481,30 @@ class NodeBackend:
     def wait(self, seconds: int) -> None:
         raise NotImplementedError("a real chain's clock cannot be advanced")
 
-    def _ask(self, data: bytes, fields: dict[str, str]) -> Sent:
+    def _eth_call(self, data: bytes, fields: dict[str, str]) -> TransactionOutcome:
         to = to_checksum_address(self.shop)
         call = {"to": to, "data": "0x" + data.hex(), **fields}
         try:
             result = self._rpc.call("eth_call", call, "latest")
-        except RpcRefusal as error:
+        except RpcRejectedError as error:
             if not error.data:
                 raise
-            return Sent(False, bytes.fromhex(error.data.removeprefix("0x")))
-        return Sent(True, bytes.fromhex(result.removeprefix("0x")))
+            return TransactionOutcome(
+                False, bytes.fromhex(error.data.removeprefix("0x"))
+            )
+        return TransactionOutcome(True, bytes.fromhex(result.removeprefix("0x")))
 
-    def _name(self, account: str) -> str:
-        self._sender(account)
+    def _checksum_address(self, account: str) -> str:
+        self._sender_for(account)
         return str(self._senders[account][0].address)
 
-    def _sender(self, account: str) -> Sender:
+    def _sender_for(self, account: str) -> TransactionSender:
         if account not in self._senders:
-            if not self._unnamed:
+            if not self._unassigned_accounts:
                 raise ShopError(
                     "more funded accounts are needed: the vectors use seven"
                 )
-            local = self._unnamed.pop(0)
-            sender = Sender(self._rpc, local, self._timeout_s)
+            local = self._unassigned_accounts.pop(0)
+            sender = TransactionSender(self._rpc, local, self._timeout_s)
             self._senders[account] = (local, sender)
         return self._senders[account][1]

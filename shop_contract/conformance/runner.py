@@ -13,21 +13,25 @@ from importlib.resources import files
 from typing import Any
 
 from chandlery.common.documents import did_you_mean, parse_json
-from chandlery.shop_contract.conformance.adapter import Ability, Handle, ShopAdapter
+from chandlery.shop_contract.conformance.adapter import (
+    OrderId,
+    ShopAdapter,
+    ShopCapability,
+)
 from chandlery.shop_contract.rules.catalogue import Design, OptionKind
 from chandlery.shop_contract.rules.orders import Action, OrderRequest, Party
 from chandlery.shop_contract.rules.reasons import Rejected
 
-FORM = 1
-ORDER = "reference design quantity maximum_price delivery"
+FORMAT_VERSION = 1
+ORDER_FIELDS = "reference design quantity maximum_price delivery"
 # Space-separated names of the fields that any step of a test vector may have.
 # `STEP_FIELDS` lists the additional fields of each operation.
-OF_ALL_STEPS = "op by expect then amount_out"
+COMMON_STEP_FIELDS = "op by expect then amount_out"
 STEP_FIELDS = {
     **dict.fromkeys((action.value for action in Action), "order"),
-    "place": f"{ORDER} payment",
+    "place": f"{ORDER_FIELDS} payment",
     "place_batch": "orders payment",
-    "place_unpaid": ORDER,
+    "place_unpaid": ORDER_FIELDS,
     "pay": "order amount",
     "redirect": "order delivery",
     "set_profile": "delivery",
@@ -44,64 +48,70 @@ STEP_FIELDS = {
 
 
 @dataclass(frozen=True)
-class Vector:
+class ConformanceVector:
     """A test vector: a sequence of operations with their expected results, to run on a
     freshly set-up shop.
     """
 
     name: str
-    needs: frozenset[Ability]
+    needs: frozenset[ShopCapability]
     steps: Sequence[Mapping[str, Any]]
 
     def __str__(self) -> str:
         return self.name
 
 
-def load_vectors() -> list[Vector]:
+def load_vectors() -> list[ConformanceVector]:
     """Load all vectors, ordered by file name. Raises ValueError for an invalid file."""
-    found: list[Vector] = []
+    vectors: list[ConformanceVector] = []
     folder = files("chandlery.shop_contract") / "vectors"
     for entry in sorted(folder.iterdir(), key=lambda entry: entry.name):
         if entry.name.endswith(".json"):
             document = parse_json(entry.read_bytes(), entry.name)
-            found += parse_vectors(document, entry.name)
-    return found
+            vectors += parse_vectors(document, entry.name)
+    return vectors
 
 
-def parse_vectors(document: Mapping[str, Any], source: str) -> list[Vector]:
+def parse_vectors(document: Mapping[str, Any], source: str) -> list[ConformanceVector]:
     """Parse the test vectors in one JSON document. Each vector's name is prefixed with
     the file name `source`.
 
     Raises ValueError for an unknown field, so that a misspelt field is not silently
     ignored.
     """
-    if document.get("form") != FORM:
-        raise ValueError(f"{source}: form {document.get('form')} is not {FORM}")
+    if document.get("form") != FORMAT_VERSION:
+        raise ValueError(
+            f"{source}: form {document.get('form')} is not {FORMAT_VERSION}"
+        )
     for item in document["vectors"]:
         for number, step in enumerate(item["steps"], start=1):
-            where = f"{source}: {item['name']}: step {number}"
-            _check(step["op"], STEP_FIELDS, f"{where}: no operation")
-            fields = f"{OF_ALL_STEPS} {STEP_FIELDS[step['op']]}".split()
+            label = f"{source}: {item['name']}: step {number}"
+            _check_known_name(step["op"], STEP_FIELDS, f"{label}: no operation")
+            fields = f"{COMMON_STEP_FIELDS} {STEP_FIELDS[step['op']]}".split()
             for name in step:
-                _check(name, fields, f"{where}: {step['op']} has no field")
+                _check_known_name(name, fields, f"{label}: {step['op']} has no field")
             for name in (name for order in step.get("orders", ()) for name in order):
-                _check(name, ORDER.split(), f"{where}: an order has no field")
+                _check_known_name(
+                    name, ORDER_FIELDS.split(), f"{label}: an order has no field"
+                )
     return [
-        Vector(
+        ConformanceVector(
             name=f"{source.removesuffix('.json')}: {item['name']}",
-            needs=frozenset(Ability(need) for need in item.get("needs", ())),
+            needs=frozenset(ShopCapability(need) for need in item.get("needs", ())),
             steps=item["steps"],
         )
         for item in document["vectors"]
     ]
 
 
-def _check(name: str, known: Collection[str], lacking: str) -> None:
-    if name not in known:
-        raise ValueError(f"{lacking} '{name}'; {did_you_mean(name, known)}")
+def _check_known_name(
+    name: str, known_keys: Collection[str], error_prefix: str
+) -> None:
+    if name not in known_keys:
+        raise ValueError(f"{error_prefix} '{name}'; {did_you_mean(name, known_keys)}")
 
 
-def whole(value: object) -> int:
+def parse_integer(value: object) -> int:
     """Parse an integer given as a JSON number or decimal string. Raises ValueError."""
     if isinstance(value, str) and re.fullmatch(r"-?[0-9]+", value):
         return int(value)
@@ -125,33 +135,33 @@ def envelope_bytes(text: str) -> bytes:
     gives no bytes, "0x..." is decoded as hex, and "bytes:N" gives N filler bytes.
     """
     if text.startswith("bytes:"):
-        return b"\xee" * whole(text.removeprefix("bytes:"))
+        return b"\xee" * parse_integer(text.removeprefix("bytes:"))
     return bytes.fromhex(text.removeprefix("0x"))
 
 
-def design_of(text: str) -> Design:
+def parse_design(text: str) -> Design:
     """Parse a design from "shape/size/scent"."""
     shape, size, scent = text.split("/")
-    return Design(whole(shape), whole(size), whole(scent))
+    return Design(parse_integer(shape), parse_integer(size), parse_integer(scent))
 
 
-def request_of(item: Mapping[str, Any]) -> OrderRequest:
+def order_request_from_step(item: Mapping[str, Any]) -> OrderRequest:
     """Build an order request from a step, with valid defaults for missing fields."""
     return OrderRequest(
-        design=design_of(item.get("design", "0/0/0")),
-        quantity=whole(item.get("quantity", 1)),
-        maximum_price=whole(item.get("maximum_price", 2**256 - 1)),
+        design=parse_design(item.get("design", "0/0/0")),
+        quantity=parse_integer(item.get("quantity", 1)),
+        maximum_price=parse_integer(item.get("maximum_price", 2**256 - 1)),
         reference=reference_bytes(item["reference"]),
         delivery=envelope_bytes(item.get("delivery", "bytes:64")),
     )
 
 
-Step = Mapping[str, Any]
+VectorStep = Mapping[str, Any]
 
 # These steps set up the shop before every test vector. They add two shapes, two sizes
 # and two scents, and appoint the staff. Of the eight resulting designs, one costs 1000
 # and has ten in stock, one costs more, one is out of stock, and five are not for sale.
-OPENING: Sequence[Step] = (
+OPENING: Sequence[VectorStep] = (
     {"op": "add_option", "by": "owner", "kind": "shape", "name": "pillar"},
     {"op": "add_option", "by": "owner", "kind": "shape", "name": "taper"},
     {"op": "add_option", "by": "owner", "kind": "size", "name": "small"},
@@ -181,116 +191,128 @@ OPENING: Sequence[Step] = (
 )
 
 
-def run_vector(vector: Vector, shop: ShopAdapter) -> list[str]:
+def run_vector(vector: ConformanceVector, shop: ShopAdapter) -> list[str]:
     """Set up an empty shop and run a test vector on it. Return a message for each
     result that differs from the expected one.
 
     The caller must skip a vector whose `needs` are not all in `shop.abilities`.
     Exceptions from the adapter propagate.
     """
-    run = Run(shop)
-    run.take_all(OPENING)
+    run = VectorRun(shop)
+    run.run_steps(OPENING)
     for number, step in enumerate(vector.steps, start=1):
-        run.take(step, f"step {number} ({step['op']})")
-    return run.differences
+        run.run_step(step, f"step {number} ({step['op']})")
+    return run.mismatches
 
 
-def take_opening(shop: ShopAdapter) -> None:
+def run_setup_steps(shop: ShopAdapter) -> None:
     """Run the setup steps in `OPENING` on an empty shop. Raises ValueError if a step is
     rejected.
     """
-    run = Run(shop)
-    run.take_all(OPENING)
-    if run.differences:
-        raise ValueError(f"the shop cannot be opened: {'; '.join(run.differences)}")
+    run = VectorRun(shop)
+    run.run_steps(OPENING)
+    if run.mismatches:
+        raise ValueError(f"the shop cannot be opened: {'; '.join(run.mismatches)}")
 
 
-class Run:
+class VectorRun:
     """The state while one test vector runs: the shop, the ids of the orders placed so
     far, and the mismatches found so far.
     """
 
     def __init__(self, shop: ShopAdapter) -> None:
         self.shop = shop
-        self.handles: dict[bytes, Handle] = {}
-        self.differences: list[str] = []
+        self.order_ids: dict[bytes, OrderId] = {}
+        self.mismatches: list[str] = []
 
-    def take_all(self, steps: Sequence[Step]) -> None:
+    def run_steps(self, steps: Sequence[VectorStep]) -> None:
         for step in steps:
-            self.take(step)
+            self.run_step(step)
 
-    def take(self, step: Step, where: str = "opening") -> None:
-        answer = self.perform(step)
-        said = f"rejected: {answer.reason}" if isinstance(answer, Rejected) else "ok"
-        self._compare(where, said, step.get("expect", "ok"))
+    def run_step(self, step: VectorStep, where: str = "opening") -> None:
+        answer = self.perform_operation(step)
+        actual = f"rejected: {answer.reason}" if isinstance(answer, Rejected) else "ok"
+        self._compare(where, actual, step.get("expect", "ok"))
         if "amount_out" in step:
-            self._compare(f"{where}: amount", answer, whole(step["amount_out"]))
+            self._compare(f"{where}: amount", answer, parse_integer(step["amount_out"]))
         for name, expected in step.get("then", {}).items():
             if isinstance(expected, Mapping):
                 for key, value in expected.items():
-                    seen = self.observe(name, key)
+                    seen = self.read_shop_value(name, key)
                     self._compare(f"{where}: {name} of {key}", seen, value)
             else:
-                self._compare(f"{where}: {name}", self.observe(name, ""), expected)
+                self._compare(
+                    f"{where}: {name}", self.read_shop_value(name, ""), expected
+                )
 
-    def _compare(self, what: str, seen: object, expected: object) -> None:
+    def _compare(self, label: str, seen: object, expected: object) -> None:
         if str(seen) != str(expected):
-            self.differences.append(f"{what}: expected {expected}, got {seen}")
+            self.mismatches.append(f"{label}: expected {expected}, got {seen}")
 
-    def perform(self, step: Step) -> object:
+    def perform_operation(self, step: VectorStep) -> object:
         """Perform one step's operation and return the shop's result."""
-        shop, by = self.shop, step.get("by", "")
+        shop, actor = self.shop, step.get("by", "")
         match step["op"]:
             case "wait":
-                shop.wait(whole(step["seconds"]))
+                shop.wait(parse_integer(step["seconds"]))
                 return None
             case "place":
-                request = request_of(step)
-                placed = shop.place(by, request, whole(step["payment"]))
-                return self._remember([step], [placed])
+                request = order_request_from_step(step)
+                placed = shop.place(actor, request, parse_integer(step["payment"]))
+                return self._record_order_ids([step], [placed])
             case "place_unpaid":
-                return self._remember([step], [shop.place_unpaid(by, request_of(step))])
+                return self._record_order_ids(
+                    [step], [shop.place_unpaid(actor, order_request_from_step(step))]
+                )
             case "place_batch":
                 orders = step["orders"]
-                requests = [request_of(order) for order in orders]
-                batch = shop.place_batch(by, requests, whole(step["payment"]))
+                requests = [order_request_from_step(order) for order in orders]
+                batch = shop.place_batch(
+                    actor, requests, parse_integer(step["payment"])
+                )
                 if isinstance(batch, Rejected):
                     return batch
-                return self._remember(orders, batch)
+                return self._record_order_ids(orders, batch)
             case "pay":
-                return shop.pay(by, self.handle(step["order"]), whole(step["amount"]))
+                return shop.pay(
+                    actor, self.order_id(step["order"]), parse_integer(step["amount"])
+                )
             case "redirect":
                 envelope = envelope_bytes(step["delivery"])
-                return shop.redirect(by, self.handle(step["order"]), envelope)
+                return shop.redirect(actor, self.order_id(step["order"]), envelope)
             case "set_profile":
-                return shop.set_profile(by, envelope_bytes(step["delivery"]))
+                return shop.set_profile(actor, envelope_bytes(step["delivery"]))
             case "withdraw":
-                return shop.withdraw(by)
+                return shop.withdraw(actor)
             case word if word in set(Action):
-                return shop.act(by, Action(word), self.handle(step["order"]))
+                return shop.act(actor, Action(word), self.order_id(step["order"]))
             case _:
-                return self._keep_shop(step)
+                return self._perform_owner_operation(step)
 
-    def _keep_shop(self, step: Step) -> object:
-        shop, by = self.shop, step.get("by", "")
+    def _perform_owner_operation(self, step: VectorStep) -> object:
+        shop, actor = self.shop, step.get("by", "")
         operations: dict[str, Callable[[], object]] = {
             "add_option": lambda: shop.add_option(
-                by, OptionKind(step["kind"]), step["name"]
+                actor, OptionKind(step["kind"]), step["name"]
             ),
-            "set_prices": lambda: shop.set_prices(by, _changes(step["prices"])),
-            "adjust_stock": lambda: shop.adjust_stock(by, _changes(step["changes"])),
-            "set_paused": lambda: shop.set_paused(by, step["paused"]),
+            "set_prices": lambda: shop.set_prices(
+                actor, _parse_changes(step["prices"])
+            ),
+            "adjust_stock": lambda: shop.adjust_stock(
+                actor, _parse_changes(step["changes"])
+            ),
+            "set_paused": lambda: shop.set_paused(actor, step["paused"]),
             "set_role": lambda: shop.set_role(
-                by, Party(step["party"]), step["holder"], step["enabled"]
+                actor, Party(step["party"]), step["holder"], step["enabled"]
             ),
-            "transfer_ownership": lambda: shop.transfer_ownership(by, step["to"]),
-            "accept_ownership": lambda: shop.accept_ownership(by),
+            "transfer_ownership": lambda: shop.transfer_ownership(actor, step["to"]),
+            "accept_ownership": lambda: shop.accept_ownership(actor),
         }
         if step["op"] not in operations:
             raise ValueError(f"unknown operation {step['op']!r}")
         return operations[step["op"]]()
 
-    def observe(self, name: str, key: str) -> object:
+    def read_shop_value(self, name: str, key: str) -> object:
         """Read one value from the shop, so that it can be compared with a test step's
         expected value.
 
@@ -299,37 +321,37 @@ class Run:
         """
         shop = self.shop
         observations: dict[str, Callable[[], object]] = {
-            "status": lambda: shop.order(self.handle(key)).status,
-            "total": lambda: shop.order(self.handle(key)).total,
-            "quantity": lambda: shop.order(self.handle(key)).quantity,
-            "order_version": lambda: shop.order(self.handle(key)).catalogue_version,
+            "status": lambda: shop.order(self.order_id(key)).status,
+            "total": lambda: shop.order(self.order_id(key)).total,
+            "quantity": lambda: shop.order(self.order_id(key)).quantity,
+            "order_version": lambda: shop.order(self.order_id(key)).catalogue_version,
             "deadline_in": lambda: (
-                shop.order(self.handle(key)).deadline_s - shop.now_s()
+                shop.order(self.order_id(key)).deadline_s - shop.now_s()
             ),
-            "deadline": lambda: shop.order(self.handle(key)).deadline_s,
-            "stock": lambda: getattr(shop.sku(design_of(key)), "stock", None),
-            "price": lambda: getattr(shop.sku(design_of(key)), "price", None),
+            "deadline": lambda: shop.order(self.order_id(key)).deadline_s,
+            "stock": lambda: getattr(shop.sku(parse_design(key)), "stock", None),
+            "price": lambda: getattr(shop.sku(parse_design(key)), "price", None),
             "owed": lambda: shop.owed(key),
             "escrowed": shop.escrowed,
             "version": shop.catalogue_version,
         }
         return observations[name]()
 
-    def handle(self, name: str) -> Handle:
+    def order_id(self, name: str) -> OrderId:
         """Return the shop's id for the order that the test vector calls `name`."""
         if name == "unknown":
             return self.shop.unknown_order()
-        return self.handles[reference_bytes(name)]
+        return self.order_ids[reference_bytes(name)]
 
-    def _remember(
-        self, steps: Sequence[Step], placed: Sequence[Handle | Rejected]
+    def _record_order_ids(
+        self, steps: Sequence[VectorStep], placed: Sequence[OrderId | Rejected]
     ) -> object:
         for step, handle in zip(steps, placed, strict=True):
             if isinstance(handle, Rejected):
                 return handle
-            self.handles[reference_bytes(step["reference"])] = handle
+            self.order_ids[reference_bytes(step["reference"])] = handle
         return None
 
 
-def _changes(changes: Mapping[str, Any]) -> list[Any]:
-    return [(design_of(key), whole(value)) for key, value in changes.items()]
+def _parse_changes(changes: Mapping[str, Any]) -> list[Any]:
+    return [(parse_design(key), parse_integer(value)) for key, value in changes.items()]

@@ -15,7 +15,7 @@ from importlib.resources import files
 
 from chandlery.common.documents import did_you_mean
 from chandlery.shop_contract.rules.reasons import (
-    MAX_CHANGES,
+    MAX_CHANGES_PER_CALL,
     MAX_NAME_BYTES,
     MAX_OPTIONS,
     MAX_PRICE,
@@ -24,8 +24,8 @@ from chandlery.shop_contract.rules.reasons import (
     Rejected,
 )
 
-FIELDS = ("sizes", "base_prices", "scent_surcharges", "stock_per_design")
-PAGE_FACTS = {
+CATALOGUE_FIELDS = ("sizes", "base_prices", "scent_surcharges", "stock_per_design")
+DEFAULT_STOREFRONT_INFO = {
     "rate": {"currency": "EUR", "per_coin": 2500},
     "contact": "orders@candles.example",
     "delivery_days": 7,
@@ -35,7 +35,7 @@ PAGE_FACTS = {
 ether in euros, a contact address, the usual delivery time, and a flag that says that no
 candles are really shipped.
 """
-EXACT_MAX = 2**53  # Floats represent integers exactly up to this value.
+MAX_EXACT_JSON_INTEGER = 2**53  # Floats represent integers exactly up to this value.
 
 
 class OptionKind(StrEnum):
@@ -74,7 +74,7 @@ class Catalogue:
     version: int = 0
     skus: Mapping[Design, Sku] = field(default_factory=dict)
 
-    def names(self, kind: OptionKind) -> tuple[str, ...]:
+    def option_names(self, kind: OptionKind) -> tuple[str, ...]:
         by_kind = {
             OptionKind.SHAPE: self.shapes,
             OptionKind.SIZE: self.sizes,
@@ -88,12 +88,12 @@ class Catalogue:
 
         Price and stock are 0 if they were never set.
         """
-        known = (
+        exists = (
             0 <= design.shape < len(self.shapes)
             and 0 <= design.size < len(self.sizes)
             and 0 <= design.scent < len(self.scents)
         )
-        return self.skus.get(design, Sku(design, 0, 0)) if known else None
+        return self.skus.get(design, Sku(design, 0, 0)) if exists else None
 
 
 def add_option(
@@ -104,7 +104,7 @@ def add_option(
     """
     if not 1 <= len(name.encode()) <= MAX_NAME_BYTES:
         return Rejected(Reason.INVALID_NAME)
-    if len(catalogue.names(kind)) >= MAX_OPTIONS:
+    if len(catalogue.option_names(kind)) >= MAX_OPTIONS:
         return Rejected(Reason.TOO_MANY_OPTIONS)
     version = catalogue.version + 1
     match kind:
@@ -123,7 +123,7 @@ def set_prices(
 
     A price of 0 takes a design off sale.
     """
-    refusal = _batch_refusal(len(prices))
+    refusal = _batch_size_rejection(len(prices))
     if refusal is not None:
         return Rejected(refusal)
     skus = dict(catalogue.skus)
@@ -145,15 +145,15 @@ def adjust_stock(
     The changes are relative, so that they do not overwrite the effect of concurrent
     orders.
     """
-    refusal = _batch_refusal(len(changes))
+    refusal = _batch_size_rejection(len(changes))
     if refusal is not None:
         return Rejected(refusal)
     skus = dict(catalogue.skus)
     for design, change in changes:
-        known = catalogue.sku(design)
-        if known is None:
+        design_sku = catalogue.sku(design)
+        if design_sku is None:
             return Rejected(Reason.UNKNOWN_OPTION)
-        sku = skus.get(design, known)
+        sku = skus.get(design, design_sku)
         adjusted = adjusted_stock(sku.stock, change)
         if isinstance(adjusted, Rejected):
             return adjusted
@@ -170,10 +170,10 @@ def adjusted_stock(stock: int, change: int) -> int | Rejected:
     return stock + change
 
 
-def _batch_refusal(size: int) -> Reason | None:
+def _batch_size_rejection(size: int) -> Reason | None:
     if size == 0:
         return Reason.EMPTY_BATCH
-    return Reason.BATCH_TOO_LARGE if size > MAX_CHANGES else None
+    return Reason.BATCH_TOO_LARGE if size > MAX_CHANGES_PER_CALL else None
 
 
 def parse_catalogue(document: object) -> Catalogue:
@@ -182,79 +182,92 @@ def parse_catalogue(document: object) -> Catalogue:
     A design's price in wei is the base price of its shape and size plus the surcharge
     of its scent. Raises ValueError with the location of the invalid field.
     """
-    table = _table(document, "the catalogue")
+    table = _require_object(document, "the catalogue")
     # Only missing fields are errors. Extra fields are allowed, as comments.
-    for name in FIELDS:
+    for name in CATALOGUE_FIELDS:
         if name not in table:
-            near = did_you_mean(name, table.keys() - {*FIELDS})
-            instead = f"; is it {near.split()[-1]}" if near.startswith("did") else ""
-            raise ValueError(f"the catalogue: '{name}' is missing{instead}")
-    sizes = _names(table["sizes"], "sizes")
-    base = _table(table["base_prices"], "base_prices")
-    by_scent = _table(table["scent_surcharges"], "scent_surcharges")
+            suggestion = did_you_mean(name, table.keys() - {*CATALOGUE_FIELDS})
+            hint = (
+                f"; is it {suggestion.split()[-1]}"
+                if suggestion.startswith("did")
+                else ""
+            )
+            raise ValueError(f"the catalogue: '{name}' is missing{hint}")
+    sizes = _parse_option_names(table["sizes"], "sizes")
+    base = _require_object(table["base_prices"], "base_prices")
+    by_scent = _require_object(table["scent_surcharges"], "scent_surcharges")
     surcharges = {
-        scent: _whole(value, f"scent_surcharges.{scent}")
+        scent: _parse_integer(value, f"scent_surcharges.{scent}")
         for scent, value in by_scent.items()
     }
-    stock = _whole(table["stock_per_design"], "stock_per_design", "of candles")
+    stock = _parse_integer(table["stock_per_design"], "stock_per_design", "of candles")
     skus: dict[Design, Sku] = {}
     for shape, (shape_name, by_size) in enumerate(base.items()):
-        place = f"base_prices.{shape_name}"
-        prices = _table(by_size, place)
-        _check_sizes(prices, sizes, place)
+        key_path = f"base_prices.{shape_name}"
+        prices = _require_object(by_size, key_path)
+        _check_sizes(prices, sizes, key_path)
         for size, name in enumerate(sizes):
-            price = _whole(prices[name], f"{place}.{name}")
+            price = _parse_integer(prices[name], f"{key_path}.{name}")
             if price < 0:
-                raise ValueError(f"{place}.{name}: a price must not be negative")
+                raise ValueError(f"{key_path}.{name}: a price must not be negative")
             for scent, surcharge in enumerate(surcharges.values()):
                 sku = Sku(Design(shape, size, scent), price + surcharge, stock)
                 if not (0 < sku.price <= MAX_PRICE and 0 <= stock <= MAX_STOCK):
                     raise ValueError(f"price or stock out of bounds: {sku}")
                 skus[sku.design] = sku
-    shapes, scents = _names([*base], "base_prices"), _names([*surcharges], "scents")
+    shapes, scents = (
+        _parse_option_names([*base], "base_prices"),
+        _parse_option_names([*surcharges], "scents"),
+    )
     return Catalogue(shapes, sizes, scents, 1, skus)
 
 
-def _table(value: object, place: str) -> Mapping[str, object]:
+def _require_object(value: object, key_path: str) -> Mapping[str, object]:
     if not isinstance(value, dict) or not value:
-        raise ValueError(f"{place}: a non-empty JSON object is needed")
+        raise ValueError(f"{key_path}: a non-empty JSON object is needed")
     return value
 
 
-def _names(names: object, place: str) -> tuple[str, ...]:
+def _parse_option_names(names: object, key_path: str) -> tuple[str, ...]:
     """Validate a list of shape, size or scent names. The names must be unique, ignoring
     case and whitespace.
     """
     if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
-        raise ValueError(f"{place}: a list of names is needed")
+        raise ValueError(f"{key_path}: a list of names is needed")
     if not 1 <= len(names) <= MAX_OPTIONS:
-        raise ValueError(f"{place}: from 1 to {MAX_OPTIONS} names, not {len(names)}")
-    alike = [" ".join(name.split()).casefold() for name in names]
-    for name, folded in zip(names, alike, strict=True):
+        raise ValueError(f"{key_path}: from 1 to {MAX_OPTIONS} names, not {len(names)}")
+    normalized = [" ".join(name.split()).casefold() for name in names]
+    for name, folded in zip(names, normalized, strict=True):
         if name != name.strip() or not 1 <= len(name.encode()) <= MAX_NAME_BYTES:
             raise ValueError(
-                f"{place}: a name must have 1 to {MAX_NAME_BYTES} bytes, without "
+                f"{key_path}: a name must have 1 to {MAX_NAME_BYTES} bytes, without "
                 "leading or trailing spaces"
             )
-        if alike.count(folded) > 1:
-            raise ValueError(f"{place}: the name '{name}' appears twice")
+        if normalized.count(folded) > 1:
+            raise ValueError(f"{key_path}: the name '{name}' appears twice")
     return tuple(names)
 
 
-def _check_sizes(found: Collection[str], known: Sequence[str], place: str) -> None:
-    """Raise ValueError unless `found` contains exactly the candle sizes in `known`. The
-    error suggests a correction for a misspelt size.
+def _check_sizes(
+    given_sizes: Collection[str], known_sizes: Sequence[str], key_path: str
+) -> None:
+    """Raise ValueError unless `given_sizes` contains exactly the candle sizes in
+    `known_sizes`. The error suggests a correction for a misspelt size.
     """
-    missing = [name for name in known if name not in found]
-    for name in found:
-        if name not in known:
-            near = did_you_mean(name, missing or known)
-            raise ValueError(f"{place}: there is no size '{name[:40]}'; {near}")
+    missing = [name for name in known_sizes if name not in given_sizes]
+    for name in given_sizes:
+        if name not in known_sizes:
+            suggestion = did_you_mean(name, missing or known_sizes)
+            raise ValueError(
+                f"{key_path}: there is no size '{name[:40]}'; {suggestion}"
+            )
     if missing:
-        raise ValueError(f"{place}: the size '{missing[0]}' is missing")
+        raise ValueError(f"{key_path}: the size '{missing[0]}' is missing")
 
 
-def _whole(value: object, place: str, of: str = "of wei (1 ether is 10^18)") -> int:
+def _parse_integer(
+    value: object, key_path: str, unit: str = "of wei (1 ether is 10^18)"
+) -> int:
     """Parse an integer. Strings are accepted because some JSON tools round large
     numbers.
     """
@@ -262,17 +275,25 @@ def _whole(value: object, place: str, of: str = "of wei (1 ether is 10^18)") -> 
         return int(value)
     if isinstance(value, int) and not isinstance(value, bool):
         return value
-    if isinstance(value, float) and value.is_integer() and abs(value) <= EXACT_MAX:
+    if (
+        isinstance(value, float)
+        and value.is_integer()
+        and abs(value) <= MAX_EXACT_JSON_INTEGER
+    ):
         return int(value)  # Some tools write integers as 4e15 or 1000000.0.
-    told, near = "the given value", ""
+    value_text, suggestion = "the given value", ""
     if isinstance(value, bool | float):
-        told = json.dumps(value)
-        near = f"{value:.0f}" if isinstance(value, float) else ""
+        value_text = json.dumps(value)
+        suggestion = f"{value:.0f}" if isinstance(value, float) else ""
     elif isinstance(value, str) and len(value) <= 40:
-        told, near = f"'{value}'", re.sub(r"[_,\s]", "", value)
-    is_near = near.isdecimal() and (isinstance(value, str) or float(near) == value)
-    hint = f'; did you mean "{int(near)}"?' if is_near else ""
-    raise ValueError(f"{place}: a whole number {of} is needed, not {told}{hint}")
+        value_text, suggestion = f"'{value}'", re.sub(r"[_,\s]", "", value)
+    is_near = suggestion.isdecimal() and (
+        isinstance(value, str) or float(suggestion) == value
+    )
+    hint = f'; did you mean "{int(suggestion)}"?' if is_near else ""
+    raise ValueError(
+        f"{key_path}: a whole number {unit} is needed, not {value_text}{hint}"
+    )
 
 
 def default_catalogue() -> Catalogue:

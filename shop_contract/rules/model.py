@@ -17,21 +17,21 @@ from chandlery.shop_contract.rules.catalogue import (
     set_prices,
 )
 from chandlery.shop_contract.rules.orders import (
-    FINAL,
+    FINAL_STATUSES,
     Action,
     Actor,
-    Moved,
     Order,
     OrderRequest,
     Ownership,
     Party,
-    Placed,
-    Premises,
-    Situation,
+    PlacedOrder,
+    PlacementContext,
+    PurchaseContext,
     Status,
-    accept,
-    delivery_refusal,
-    offer,
+    TransitionResult,
+    apply_ownership_acceptance,
+    apply_ownership_offer,
+    delivery_rejection,
     pay,
     place,
     purchase,
@@ -63,7 +63,9 @@ class ModelShop:
         """The money held in escrow: the total of all paid orders that have not yet been
         delivered, cancelled, refunded or expired.
         """
-        waiting = [o for o in self.orders if o.status not in (Status.PLACED, *FINAL)]
+        waiting = [
+            o for o in self.orders if o.status not in (Status.PLACED, *FINAL_STATUSES)
+        ]
         return sum(order.total for order in waiting)
 
     def actor(self, account: str) -> Actor:
@@ -76,7 +78,7 @@ class ModelShop:
 
     def place_unpaid(self, buyer: str, request: OrderRequest) -> int | Rejected:
         """Place an order to be paid later, and return its id."""
-        situation = Situation(
+        situation = PlacementContext(
             catalogue_version=self.catalogue.version,
             paused=self.paused,
             already_placed=(buyer, request.reference) in self.order_of,
@@ -86,11 +88,11 @@ class ModelShop:
         placed = place(request, buyer, sku, situation, self.now_s)
         if isinstance(placed, Rejected):
             return placed
-        return self._book(placed, request)
+        return self._record_order(placed, request)
 
     def pay(self, buyer: str, order_id: int, amount: int) -> Rejected | None:
         moved = pay(self.order(order_id), amount, self.actor(buyer), self.now_s)
-        return self._apply(order_id, moved)
+        return self._apply_transition(order_id, moved)
 
     def place(self, buyer: str, request: OrderRequest, payment: int) -> int | Rejected:
         """Place and pay for an order in one step, and return its id."""
@@ -100,7 +102,7 @@ class ModelShop:
         self, buyer: str, requests: Sequence[OrderRequest], payment: int
     ) -> int | Rejected:
         """Place and pay for several orders atomically, and return the first id."""
-        premises = Premises(
+        premises = PurchaseContext(
             catalogue_version=self.catalogue.version,
             paused=self.paused,
             has_profile=buyer in self.profiles,
@@ -113,18 +115,18 @@ class ModelShop:
         if isinstance(bought, Rejected):
             return bought
         pairs = zip(bought, requests, strict=True)
-        ids = [self._book(placed, request) for placed, request in pairs]
+        ids = [self._record_order(placed, request) for placed, request in pairs]
         return ids[0]
 
     def redirect(self, account: str, order_id: int, delivery: bytes) -> Rejected | None:
         actor = self.actor(account)
         moved = redirect(self.order(order_id), delivery, actor, self.now_s)
-        if isinstance(moved, Moved):
+        if isinstance(moved, TransitionResult):
             self.deliveries[order_id] = delivery
-        return self._apply(order_id, moved)
+        return self._apply_transition(order_id, moved)
 
     def set_profile(self, account: str, delivery: bytes) -> Rejected | None:
-        reason = delivery_refusal(delivery)
+        reason = delivery_rejection(delivery)
         if reason is not None:
             return Rejected(reason)
         self.profiles[account] = delivery
@@ -141,22 +143,26 @@ class ModelShop:
         """
         order = self.order(order_id)
         moved = transition(order, action, self.actor(account), self.now_s)
-        return self._apply(order_id, moved)
+        return self._apply_transition(order_id, moved)
 
     # Operations of the owner.
 
     def add_option(self, account: str, kind: OptionKind, name: str) -> Rejected | None:
-        return self._change(account, add_option(self.catalogue, kind, name))
+        return self._apply_catalogue_change(
+            account, add_option(self.catalogue, kind, name)
+        )
 
     def set_prices(
         self, account: str, prices: Sequence[tuple[Design, int]]
     ) -> Rejected | None:
-        return self._change(account, set_prices(self.catalogue, prices))
+        return self._apply_catalogue_change(account, set_prices(self.catalogue, prices))
 
     def adjust_stock(
         self, account: str, changes: Sequence[tuple[Design, int]]
     ) -> Rejected | None:
-        return self._change(account, adjust_stock(self.catalogue, changes))
+        return self._apply_catalogue_change(
+            account, adjust_stock(self.catalogue, changes)
+        )
 
     def set_paused(self, account: str, paused: bool) -> Rejected | None:
         if account != self.owner:
@@ -175,18 +181,22 @@ class ModelShop:
         return None
 
     def transfer_ownership(self, account: str, new_owner: str) -> Rejected | None:
-        return self._hand_over(offer(self._held(), account, new_owner))
+        return self._apply_ownership(
+            apply_ownership_offer(self._ownership(), account, new_owner)
+        )
 
     def accept_ownership(self, account: str) -> Rejected | None:
-        return self._hand_over(accept(self._held(), account))
+        return self._apply_ownership(
+            apply_ownership_acceptance(self._ownership(), account)
+        )
 
     def order(self, order_id: int) -> Order | None:
-        known = 1 <= order_id <= len(self.orders)
-        return self.orders[order_id - 1] if known else None
+        exists = 1 <= order_id <= len(self.orders)
+        return self.orders[order_id - 1] if exists else None
 
-    def _book(self, placed: Placed, request: OrderRequest) -> int:
+    def _record_order(self, placed: PlacedOrder, request: OrderRequest) -> int:
         order = placed.order
-        self._shelve(order.design, -placed.take_stock)
+        self._change_stock(order.design, -placed.take_stock)
         self.orders.append(order)
         order_id = len(self.orders)
         self.order_of[order.buyer, order.reference] = order_id
@@ -194,26 +204,30 @@ class ModelShop:
             self.deliveries[order_id] = request.delivery
         return order_id
 
-    def _held(self) -> Ownership:
+    def _ownership(self) -> Ownership:
         return Ownership(self.owner, self.pending_owner)
 
-    def _hand_over(self, held: Ownership | Rejected) -> Rejected | None:
-        if isinstance(held, Rejected):
-            return held
-        self.owner, self.pending_owner = held.owner, held.offered_to
+    def _apply_ownership(self, ownership: Ownership | Rejected) -> Rejected | None:
+        if isinstance(ownership, Rejected):
+            return ownership
+        self.owner, self.pending_owner = ownership.owner, ownership.offered_to
         return None
 
-    def _apply(self, order_id: int, moved: Moved | Rejected) -> Rejected | None:
+    def _apply_transition(
+        self, order_id: int, moved: TransitionResult | Rejected
+    ) -> Rejected | None:
         if isinstance(moved, Rejected):
             return moved
         order = moved.order
         self.orders[order_id - 1] = order
-        self._shelve(order.design, moved.restock)
+        self._change_stock(order.design, moved.restock)
         self._credit(order.buyer, moved.refund)
         self._credit(self.owner, moved.proceeds)
         return None
 
-    def _change(self, account: str, changed: Catalogue | Rejected) -> Rejected | None:
+    def _apply_catalogue_change(
+        self, account: str, changed: Catalogue | Rejected
+    ) -> Rejected | None:
         if account != self.owner:
             return Rejected(Reason.NOT_AUTHORIZED)
         if isinstance(changed, Rejected):
@@ -225,7 +239,7 @@ class ModelShop:
         if amount:
             self.owed[account] = self.owed.get(account, 0) + amount
 
-    def _shelve(self, design: Design, change: int) -> None:
+    def _change_stock(self, design: Design, change: int) -> None:
         if change:
             sku = self.catalogue.skus[design]
             skus = {

@@ -8,8 +8,9 @@
        +--expire-----+------------------+-----------------+--> expired
 
 An unfinished order has a deadline. Until then, the order can advance to its next
-status. Later, the order can be expired, so no order is stuck forever (see `RULES`).
-An action is validated in a fixed sequence: actor, status, time and amount.
+status. Later, the order can be expired, so no order is stuck forever (see
+`TRANSITION_RULES`). An action is validated in a fixed sequence: actor, status, time and
+amount.
 
 The checks for placing an order also run in a fixed sequence, the same on both backends.
 The idempotency key (`reference`) is checked first. A client that retries therefore
@@ -33,12 +34,12 @@ from chandlery.shop_contract.rules.catalogue import Design, Sku
 from chandlery.shop_contract.rules.reasons import (
     CLAIM_WINDOW_S,
     DELIVERY_WINDOW_S,
-    MAX_BATCH,
+    MAX_BATCH_ORDERS,
     MAX_DELIVERY_BYTES,
     MAX_QUANTITY,
     MOULD_WINDOW_S,
+    ORDER_REFERENCE_BYTES,
     PAY_WINDOW_S,
-    REFERENCE_BYTES,
     SHIP_WINDOW_S,
     Reason,
     Rejected,
@@ -56,7 +57,7 @@ class Status(StrEnum):
     EXPIRED = "expired"  # A deadline passed, and any payment is refunded.
 
 
-FINAL = (Status.DELIVERED, Status.CANCELLED, Status.REFUNDED, Status.EXPIRED)
+FINAL_STATUSES = (Status.DELIVERED, Status.CANCELLED, Status.REFUNDED, Status.EXPIRED)
 
 
 class Action(StrEnum):
@@ -78,7 +79,7 @@ class Party(StrEnum):
     COURIER = "courier"
 
 
-class Timing(StrEnum):
+class DeadlineRule(StrEnum):
     ANY_TIME = "any_time"
     BY_DEADLINE = "by_deadline"  # now_s <= deadline_s
     AFTER_DEADLINE = "after_deadline"  # now_s > deadline_s
@@ -86,7 +87,7 @@ class Timing(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class TransitionRule:
     """The rule for one action on an order.
 
     `sources` lists the statuses in which the action is allowed. `target` is the
@@ -96,50 +97,57 @@ class Rule:
 
     sources: tuple[Status, ...]
     target: Status | None
-    parties: Mapping[Party, Timing]
+    parties: Mapping[Party, DeadlineRule]
 
 
 _UNPAID_OR_PAID = (Status.PLACED, Status.PAID)
-_ESCROWED = (Status.PAID, Status.MOULDING, Status.SHIPPED)
+_ESCROWED_STATUSES = (Status.PAID, Status.MOULDING, Status.SHIPPED)
 
-RULES: Mapping[Action, Rule] = {
-    Action.PAY: Rule((Status.PLACED,), Status.PAID, {Party.BUYER: Timing.BY_DEADLINE}),
-    Action.CANCEL: Rule(
-        _UNPAID_OR_PAID, Status.CANCELLED, {Party.BUYER: Timing.ANY_TIME}
+TRANSITION_RULES: Mapping[Action, TransitionRule] = {
+    Action.PAY: TransitionRule(
+        (Status.PLACED,), Status.PAID, {Party.BUYER: DeadlineRule.BY_DEADLINE}
     ),
-    Action.MOULD: Rule(
-        (Status.PAID,), Status.MOULDING, {Party.MOULDER: Timing.BY_DEADLINE}
+    Action.CANCEL: TransitionRule(
+        _UNPAID_OR_PAID, Status.CANCELLED, {Party.BUYER: DeadlineRule.ANY_TIME}
     ),
-    Action.SHIP: Rule(
-        (Status.MOULDING,), Status.SHIPPED, {Party.COURIER: Timing.BY_DEADLINE}
+    Action.MOULD: TransitionRule(
+        (Status.PAID,), Status.MOULDING, {Party.MOULDER: DeadlineRule.BY_DEADLINE}
+    ),
+    Action.SHIP: TransitionRule(
+        (Status.MOULDING,), Status.SHIPPED, {Party.COURIER: DeadlineRule.BY_DEADLINE}
     ),
     # The buyer may confirm delivery at any time, however late the parcel arrived.
-    Action.DELIVER: Rule(
+    Action.DELIVER: TransitionRule(
         (Status.SHIPPED,),
         Status.DELIVERED,
-        {Party.BUYER: Timing.ANY_TIME, Party.COURIER: Timing.BY_DEADLINE},
+        {Party.BUYER: DeadlineRule.ANY_TIME, Party.COURIER: DeadlineRule.BY_DEADLINE},
     ),
     # If the buyer neither confirms delivery nor claims a refund in time, the owner may
     # take the payment. Otherwise the payment could stay in escrow forever.
-    Action.RELEASE: Rule(
+    Action.RELEASE: TransitionRule(
         (Status.SHIPPED,),
         Status.DELIVERED,
-        {Party.OWNER: Timing.AFTER_CLAIM_WINDOW},
+        {Party.OWNER: DeadlineRule.AFTER_CLAIM_WINDOW},
     ),
-    Action.REFUND: Rule(_ESCROWED, Status.REFUNDED, {Party.OWNER: Timing.ANY_TIME}),
-    Action.EXPIRE: Rule(
-        (Status.PLACED, *_ESCROWED),
+    Action.REFUND: TransitionRule(
+        _ESCROWED_STATUSES, Status.REFUNDED, {Party.OWNER: DeadlineRule.ANY_TIME}
+    ),
+    Action.EXPIRE: TransitionRule(
+        (Status.PLACED, *_ESCROWED_STATUSES),
         Status.EXPIRED,
-        {Party.BUYER: Timing.AFTER_DEADLINE, Party.OWNER: Timing.AFTER_DEADLINE},
+        {
+            Party.BUYER: DeadlineRule.AFTER_DEADLINE,
+            Party.OWNER: DeadlineRule.AFTER_DEADLINE,
+        },
     ),
-    Action.REDIRECT: Rule(
+    Action.REDIRECT: TransitionRule(
         (Status.PLACED, Status.PAID, Status.MOULDING),
         None,
-        {Party.BUYER: Timing.ANY_TIME},
+        {Party.BUYER: DeadlineRule.ANY_TIME},
     ),
 }
 
-_WINDOW_S: Mapping[Status, int] = {
+_DEADLINE_S_BY_STATUS: Mapping[Status, int] = {
     Status.PAID: MOULD_WINDOW_S,
     Status.MOULDING: SHIP_WINDOW_S,
     Status.SHIPPED: DELIVERY_WINDOW_S,
@@ -185,7 +193,7 @@ class Actor:
 
 
 @dataclass(frozen=True, slots=True)
-class Moved:
+class TransitionResult:
     """The result of an action on an order: the updated order, and the changes to
     balances and stock that must be applied atomically with it.
     """
@@ -198,7 +206,7 @@ class Moved:
 
 def transition(
     order: Order | None, action: Action, actor: Actor, now_s: int
-) -> Moved | Rejected:
+) -> TransitionResult | Rejected:
     """Apply an action to an order. Pass None for an order that does not exist.
 
     For `Action.PAY` and `Action.REDIRECT`, call `pay` and `redirect` instead. Those
@@ -206,34 +214,36 @@ def transition(
     """
     if order is None:
         return Rejected(Reason.UNKNOWN_ORDER)
-    refusal = _refusal(order, action, actor, now_s)
+    refusal = _action_rejection(order, action, actor, now_s)
     if refusal is not None:
         return Rejected(refusal)
-    target = RULES[action].target
+    target = TRANSITION_RULES[action].target
     if target is None:
-        return Moved(order)
-    window = _WINDOW_S.get(target)
+        return TransitionResult(order)
+    window = _DEADLINE_S_BY_STATUS.get(target)
     moved = replace(order, status=target, deadline_s=now_s + window if window else 0)
-    if target not in FINAL:
-        return Moved(moved)
+    if target not in FINAL_STATUSES:
+        return TransitionResult(moved)
     if target is Status.DELIVERED:
-        return Moved(moved, proceeds=order.total)
-    refund = order.total if order.status in _ESCROWED else 0
+        return TransitionResult(moved, proceeds=order.total)
+    refund = order.total if order.status in _ESCROWED_STATUSES else 0
     restock = order.quantity if order.status in _UNPAID_OR_PAID else 0
-    return Moved(moved, refund=refund, restock=restock)
+    return TransitionResult(moved, refund=refund, restock=restock)
 
 
-def pay(order: Order | None, amount: int, actor: Actor, now_s: int) -> Moved | Rejected:
+def pay(
+    order: Order | None, amount: int, actor: Actor, now_s: int
+) -> TransitionResult | Rejected:
     """Pay for a placed order. The amount must equal the order's total."""
     moved = transition(order, Action.PAY, actor, now_s)
-    if isinstance(moved, Moved) and amount != moved.order.total:
+    if isinstance(moved, TransitionResult) and amount != moved.order.total:
         return Rejected(Reason.WRONG_PAYMENT)
     return moved
 
 
 def redirect(
     order: Order | None, delivery: bytes, actor: Actor, now_s: int
-) -> Moved | Rejected:
+) -> TransitionResult | Rejected:
     """Check a change of the delivery address for an order that has not shipped yet.
 
     The caller must store the new encrypted address `delivery`, because `Order` does not
@@ -242,11 +252,11 @@ def redirect(
     moved = transition(order, Action.REDIRECT, actor, now_s)
     if isinstance(moved, Rejected):
         return moved
-    reason = delivery_refusal(delivery)
+    reason = delivery_rejection(delivery)
     return Rejected(reason) if reason else moved
 
 
-def delivery_refusal(delivery: bytes) -> Reason | None:
+def delivery_rejection(delivery: bytes) -> Reason | None:
     """Return the reason for rejecting an encrypted delivery address, or None if it is
     acceptable.
 
@@ -259,8 +269,10 @@ def delivery_refusal(delivery: bytes) -> Reason | None:
     return None
 
 
-def _refusal(order: Order, action: Action, actor: Actor, now_s: int) -> Reason | None:
-    rule = RULES[action]
+def _action_rejection(
+    order: Order, action: Action, actor: Actor, now_s: int
+) -> Reason | None:
+    rule = TRANSITION_RULES[action]
     timings = [
         timing for party, timing in rule.parties.items() if actor.is_party(party, order)
     ]
@@ -269,21 +281,21 @@ def _refusal(order: Order, action: Action, actor: Actor, now_s: int) -> Reason |
         return Reason.NOT_YOUR_ORDER if only_buyer else Reason.NOT_AUTHORIZED
     if order.status not in rule.sources:
         return Reason.WRONG_STATUS
-    if any(_is_time(timing, order.deadline_s, now_s) for timing in timings):
+    if any(_is_allowed_at_time(timing, order.deadline_s, now_s) for timing in timings):
         return None
-    late = Timing.BY_DEADLINE in timings
+    late = DeadlineRule.BY_DEADLINE in timings
     return Reason.DEADLINE_PASSED if late else Reason.TOO_EARLY
 
 
-def _is_time(timing: Timing, deadline_s: int, now_s: int) -> bool:
+def _is_allowed_at_time(timing: DeadlineRule, deadline_s: int, now_s: int) -> bool:
     match timing:
-        case Timing.ANY_TIME:
+        case DeadlineRule.ANY_TIME:
             return True
-        case Timing.BY_DEADLINE:
+        case DeadlineRule.BY_DEADLINE:
             return now_s <= deadline_s
-        case Timing.AFTER_DEADLINE:
+        case DeadlineRule.AFTER_DEADLINE:
             return now_s > deadline_s
-        case Timing.AFTER_CLAIM_WINDOW:
+        case DeadlineRule.AFTER_CLAIM_WINDOW:
             return now_s > deadline_s + CLAIM_WINDOW_S
 
 
@@ -297,7 +309,9 @@ class Ownership:
     offered_to: str | None = None
 
 
-def offer(held: Ownership, by: str, to: str | None) -> Ownership | Rejected:
+def apply_ownership_offer(
+    held: Ownership, by: str, to: str | None
+) -> Ownership | Rejected:
     """Offer the shop's ownership to the account `to`. Pass None as `to` to withdraw an
     earlier offer.
     """
@@ -306,7 +320,7 @@ def offer(held: Ownership, by: str, to: str | None) -> Ownership | Rejected:
     return Ownership(held.owner, to)
 
 
-def accept(held: Ownership, by: str) -> Ownership | Rejected:
+def apply_ownership_acceptance(held: Ownership, by: str) -> Ownership | Rejected:
     """Accept a pending ownership offer on behalf of the account `by`."""
     if by != held.offered_to:
         return Rejected(Reason.NOT_AUTHORIZED)
@@ -330,7 +344,7 @@ class OrderRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class Situation:
+class PlacementContext:
     """The shop state that `place` needs to check one order request."""
 
     catalogue_version: int
@@ -348,7 +362,7 @@ class Quote:
 
 
 @dataclass(frozen=True, slots=True)
-class Placed:
+class PlacedOrder:
     """A newly placed order, and the number of candles to remove from stock."""
 
     order: Order
@@ -383,15 +397,15 @@ def place(
     request: OrderRequest,
     buyer: str,
     sku: Sku | None,
-    situation: Situation,
+    situation: PlacementContext,
     now_s: int,
-) -> Placed | Rejected:
+) -> PlacedOrder | Rejected:
     """Place an unpaid order.
 
     To place and pay in one step, call `pay` next with the same `now_s`, and discard the
     order if the payment is rejected.
     """
-    if not any(request.reference) or len(request.reference) != REFERENCE_BYTES:
+    if not any(request.reference) or len(request.reference) != ORDER_REFERENCE_BYTES:
         return Rejected(Reason.MISSING_REFERENCE)
     if situation.already_placed:
         return Rejected(Reason.ALREADY_PLACED)
@@ -415,11 +429,11 @@ def place(
         status=Status.PLACED,
         deadline_s=now_s + PAY_WINDOW_S,
     )
-    return Placed(order, take_stock=request.quantity)
+    return PlacedOrder(order, take_stock=request.quantity)
 
 
 @dataclass(frozen=True, slots=True)
-class Premises:
+class PurchaseContext:
     """The shop state that `purchase` needs to check a batch of order requests.
 
     The field `shelf` maps each requested design to its price and stock, or to None for
@@ -437,39 +451,39 @@ class Premises:
 def purchase(
     requests: Sequence[OrderRequest],
     buyer: str,
-    premises: Premises,
+    premises: PurchaseContext,
     payment: int,
     now_s: int,
-) -> list[Placed] | Rejected:
+) -> list[PlacedOrder] | Rejected:
     """Place and pay for orders atomically, and return them in request order."""
     if not requests:
         return Rejected(Reason.EMPTY_BATCH)
-    if len(requests) > MAX_BATCH:
+    if len(requests) > MAX_BATCH_ORDERS:
         return Rejected(Reason.BATCH_TOO_LARGE)
-    placed = _place_each(requests, buyer, premises, now_s)
+    placed = _place_each_order(requests, buyer, premises, now_s)
     if isinstance(placed, Rejected):
         return placed
     if payment != sum(each.order.total for each in placed):
         return Rejected(Reason.WRONG_PAYMENT)
     actor = Actor(buyer)
     paid = []
-    for each in placed:
-        moved = pay(each.order, each.order.total, actor, now_s)
+    for outcome in placed:
+        moved = pay(outcome.order, outcome.order.total, actor, now_s)
         if isinstance(moved, Rejected):
             return moved
-        paid.append(Placed(moved.order, each.take_stock))
+        paid.append(PlacedOrder(moved.order, outcome.take_stock))
     return paid
 
 
-def _place_each(
-    requests: Sequence[OrderRequest], buyer: str, premises: Premises, now_s: int
-) -> list[Placed] | Rejected:
+def _place_each_order(
+    requests: Sequence[OrderRequest], buyer: str, premises: PurchaseContext, now_s: int
+) -> list[PlacedOrder] | Rejected:
     # The stock of each design that remains after the earlier orders in this batch.
     left: dict[Design, Sku] = {}
     seen: set[bytes] = set()
     placed = []
     for request in requests:
-        situation = Situation(
+        situation = PlacementContext(
             catalogue_version=premises.catalogue_version,
             paused=premises.paused,
             already_placed=request.reference in premises.taken
@@ -477,12 +491,12 @@ def _place_each(
             has_profile=premises.has_profile,
         )
         sku = left.get(request.design) or premises.shelf[request.design]
-        each = place(request, buyer, sku, situation, now_s)
-        if isinstance(each, Rejected):
-            return each
-        placed.append(each)
+        outcome = place(request, buyer, sku, situation, now_s)
+        if isinstance(outcome, Rejected):
+            return outcome
+        placed.append(outcome)
         if len(placed) < len(requests):
             assert sku is not None, "place rejects what is not in the catalogue"
-            left[request.design] = replace(sku, stock=sku.stock - each.take_stock)
+            left[request.design] = replace(sku, stock=sku.stock - outcome.take_stock)
             seen.add(request.reference)
     return placed

@@ -4,14 +4,14 @@ import dataclasses
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.results.folder import MANIFEST, RunFolder, write_json
+from chandlery.bench.results.folder import MANIFEST_FILE, RunFolder, write_json
 from chandlery.bench.results.samples import (
     Attempt,
     Audit,
     LineWriter,
-    OrderFact,
     Record,
-    Witness,
+    ReplicaState,
+    StoredOrder,
     audit_json,
 )
 from chandlery.bench.workload.reading import parse_scenario
@@ -123,7 +123,7 @@ def add_target(
     facts_of_trial: dict[str, Any] | None = None,
 ) -> None:
     """Add a trial whose orders all take `latency_ms`, and fail during its outage."""
-    folder = run.trial(data["rung"], number)
+    folder = run.trial_folder(data["rung"], number)
     history = LineWriter(folder / "history.jsonl")
     facts = []
     has_fault = facts_of_trial is None
@@ -143,7 +143,7 @@ def add_target(
         history.record(browse)
         if not down:
             facts.append(
-                OrderFact(str(order), item.reference, order % 7, "paid", 100, 1)
+                StoredOrder(str(order), item.reference, order % 7, "paid", 100, 1)
             )
     history.close()
     names = [component["name"] for component in data["components"]]
@@ -199,7 +199,7 @@ def add_target(
         held=100 * len(facts),
         stock_taken=len(facts),
         stock_lowest=9,
-        witnesses=tuple(Witness(n, len(facts), "block 9", "0xaa") for n in names),
+        witnesses=tuple(ReplicaState(n, len(facts), "block 9", "0xaa") for n in names),
     )
     write_json(folder / "audit.json", audit_json(audit))
     write_json(
@@ -226,8 +226,8 @@ def add_target(
 
 
 def make_series(root: Path, waits_ms: dict[str, list[float]]) -> RunFolder:
-    """Create a run with several trials per target. `waits_ms` maps each topology to the
-    order latency of each trial. Names starting with "validators" are chains.
+    """Create a run with several trials per target. `waits_ms` maps each topology to
+    the order latency of each trial. Names starting with "validators" are chains.
     """
     trials = max(len(waits) for waits in waits_ms.values())
     text = SCENARIO.source.replace('size = "quick"', 'size = "standard"')
@@ -250,8 +250,8 @@ def make_series(root: Path, waits_ms: dict[str, list[float]]) -> RunFolder:
                 "detection": None,
             }
             add_target(run, data, wait_ms, 0.0, number, facts)
-            (run.trial(rung, number) / "events.jsonl").unlink()
-    write_json(run.path / MANIFEST, manifest_of(run, list(waits_ms), text))
+            (run.trial_folder(rung, number) / "events.jsonl").unlink()
+    write_json(run.path / MANIFEST_FILE, manifest_of(run, list(waits_ms), text))
     return run
 
 
@@ -288,7 +288,7 @@ def make_run(root: Path) -> RunFolder:
         {"name": "cdn", "missing": "nginx said <no>", "descriptor": None},
     )
     write_json(
-        run.path / MANIFEST,
+        run.path / MANIFEST_FILE,
         manifest_of(run, ["single", "validators-4", "cdn"], SCENARIO.source),
     )
     return run

@@ -15,9 +15,9 @@ from statistics import median
 
 import pytest
 
-from chandlery.bench.analysis.spof import compare_orders
-from chandlery.bench.commands.spof import FAULTS
-from chandlery.bench.running.browser import Shopper, open_page
+from chandlery.bench.analysis.spof import count_duplicated_and_lost
+from chandlery.bench.commands.spof import DEFAULT_FAULTS
+from chandlery.bench.running.browser import BrowserUser, storefront_access
 from chandlery.bench.running.session import (
     SteadyLoad,
     SteadySession,
@@ -47,7 +47,7 @@ def say(capsys: pytest.CaptureFixture[str]) -> Say:
 class Drill:
     """One customer who keeps buying while faults are injected."""
 
-    def __init__(self, session: SteadySession, shopper: Shopper, say: Say) -> None:
+    def __init__(self, session: SteadySession, shopper: BrowserUser, say: Say) -> None:
         self._session = session
         self._shopper = shopper
         self._say = say
@@ -56,20 +56,20 @@ class Drill:
 
     async def want(self, kind: str) -> float:
         """Browse or buy, and return the duration in seconds."""
-        act = await asyncio.to_thread(self._shopper.act, kind)
+        act = await asyncio.to_thread(self._shopper.perform_action, kind)
         assert act.ended_s is not None
         return act.ended_s - act.began_s
 
     async def suffer(self, number: int) -> None:
         """Inject one fault during an order, then order again and reload."""
         nodes = [part.name for part in self._session.descriptor.components]
-        node, fault = self._dice.choice(nodes), self._dice.choice(FAULTS)
+        node, fault = self._dice.choice(nodes), self._dice.choice(DEFAULT_FAULTS)
         buying = asyncio.create_task(self.want("buy"))
         await self._session.wait(self._dice.uniform(0, 1))
-        await self._session.begin(fault, node)
+        await self._session.begin_fault(fault, node)
         took = [await buying, await self.want("buy"), await self.want("look")]
         self.again_s.append(took[1])
-        await self._session.end()
+        await self._session.end_fault()
         shown = ", ".join(f"{seconds:.1f} s" for seconds in took)
         self._say(f"{number} {fault} {node}: in flight, again, reload: {shown}")
         await self.check_orders()
@@ -79,30 +79,38 @@ class Drill:
         overlap.
         """
         there = {o.order for o in (await self._session.audit()).orders}
-        named = {str(number) for number in self._shopper.bought}
-        assert compare_orders(named, there, is_open=False) == (0, 0), (named, there)
+        named = {str(number) for number in self._shopper.order_numbers}
+        assert count_duplicated_and_lost(named, there, is_open=False) == (0, 0), (
+            named,
+            there,
+        )
 
 
-def test_every_order_is_there_once_whichever_node_dies(
+def test_every_order_is_stored_once_whichever_node_fails(
     tmp_path: Path, say: Say
 ) -> None:
     async def drill() -> None:
         # No simulated clients are admitted, so every order comes from the browser.
         plan = SteadyLoad(
-            "validators-4", tmp_path, LOAD_S, 0.02, FAULTS, admit=lambda _: []
+            "validators-4", tmp_path, LOAD_S, 0.02, DEFAULT_FAULTS, admit=lambda _: []
         )
         async with steady_load(plan, lambda _: None) as session:
-            shopper = await asyncio.to_thread(lambda: Shopper(*open_page(session)))
+            shopper = await asyncio.to_thread(
+                lambda: BrowserUser(*storefront_access(session))
+            )
             try:
                 drill = Drill(session, shopper, say)
                 await drill.want("buy")
                 for number in range(1, COUNT + 1):
                     await drill.suffer(number)
                 again = sorted(drill.again_s)
-                say(f"seed {SEED}: {len(again)} faults, {len(shopper.bought)} orders")
+                say(
+                    f"seed {SEED}: {len(again)} faults, {len(shopper.order_numbers)} "
+                    "orders"
+                )
                 say(f"bought again in {median(again):.1f} s, at most {again[-1]:.1f} s")
             finally:
-                shopper.gives_up.set()
+                shopper.stop_requested.set()
                 await asyncio.to_thread(shopper.close)
 
     run_loop(drill())

@@ -12,26 +12,26 @@ from typing import TYPE_CHECKING
 import pytest
 
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.analysis.sweep import Tried, next_rate
-from chandlery.bench.commands.compare import Request, resume, run_all
+from chandlery.bench.analysis.sweep import RateOutcome, next_untried_rate
+from chandlery.bench.commands.compare import RunRequest, measure_all_targets, resume
 from chandlery.bench.errors import BenchError
 from chandlery.bench.progress import Terminal
-from chandlery.bench.report.limits import limits_of
-from chandlery.bench.report.page import summary_lines, write_page
+from chandlery.bench.report.limits import all_caveats
+from chandlery.bench.report.page import summary_lines, write_html_report
 from chandlery.bench.results.folder import (
-    MANIFEST,
-    TRIAL,
+    MANIFEST_FILE,
+    TRIAL_PREFIX,
     RunFolder,
     read_json,
     write_json,
 )
 from chandlery.bench.running.campaign import (
     BackgroundInstall,
-    TimeEstimate,
-    both_worlds_first,
-    cells_of,
+    RunTimeEstimator,
+    both_backends_first,
     expected_minutes,
-    fault_cells,
+    plan_fault_trials,
+    plan_trials,
     probe_seed,
     run_probe,
 )
@@ -43,7 +43,7 @@ from chandlery.bench.workload.reading import (
     parse_scenario,
 )
 from chandlery.bench.workload.scenario import Scenario, probe_scenario
-from chandlery.bench.workload.schedule import fault_moments
+from chandlery.bench.workload.schedule import fault_times_s
 from tests.bench import made_run
 from tests.closed_port import CLOSED_PORT
 from tests.common.wording import mentions
@@ -104,12 +104,12 @@ def tiny(extra: str = "", **changes: str) -> Scenario:
 
 
 def campaign(scenario: Scenario, out: Path, *targets: str) -> RunResult:
-    request = Request(scenario, targets or ("synthetic",), out, 5)
-    folder = run_loop(run_all(request, Terminal(io.StringIO())))
+    request = RunRequest(scenario, targets or ("synthetic",), out, 5)
+    folder = run_loop(measure_all_targets(request, Terminal(io.StringIO())))
     return analyse_run(folder)
 
 
-def test_a_campaign_from_its_knee_to_its_report(tmp_path: Path) -> None:
+def test_campaign_runs_load_sweep_and_trials_and_writes_report(tmp_path: Path) -> None:
     result = campaign(tiny(LOW + HALF, steps=ORDER_FIRST), tmp_path)
     (target,) = result.targets
     assert target.knee_sessions_per_s == 80
@@ -121,15 +121,15 @@ def test_a_campaign_from_its_knee_to_its_report(tmp_path: Path) -> None:
     assert all(trial.cost is not None for trial in target.trials)
     assert result.is_valid
     assert result.passes
-    page = write_page(result, tmp_path / "report.html").read_text()
+    page = write_html_report(result, tmp_path / "report.html").read_text()
     assert "Maximum sustained throughput" in page
 
 
 def test_a_sweep_can_reuse_the_instance_of_the_trial(tmp_path: Path) -> None:
     sweep = HALF[HALF.index("[knee]") :].replace("80", "40") + "after_trial = true\n"
     stream = io.StringIO()
-    request = Request(tiny(sweep, steps=ORDER_FIRST), ("synthetic",), tmp_path, 5)
-    result = analyse_run(run_loop(run_all(request, Terminal(stream))))
+    request = RunRequest(tiny(sweep, steps=ORDER_FIRST), ("synthetic",), tmp_path, 5)
+    result = analyse_run(run_loop(measure_all_targets(request, Terminal(stream))))
     assert result.targets[0].probes
     assert stream.getvalue().count("ready after") == len(result.targets[0].trials)
 
@@ -158,7 +158,11 @@ def test_a_terminal_gets_one_bar_and_one_line_per_result(tmp_path: Path) -> None
     stream = io.StringIO()
     stream.isatty = lambda: True
     scenario = tiny(HALF[HALF.index("[knee]") :], steps=ORDER_FIRST)
-    run_loop(run_all(Request(scenario, ("synthetic",), tmp_path, 5), Terminal(stream)))
+    run_loop(
+        measure_all_targets(
+            RunRequest(scenario, ("synthetic",), tmp_path, 5), Terminal(stream)
+        )
+    )
     *lines, _ = (line.rpartition("\r")[2] for line in stream.getvalue().split("\n"))
     _, trial, sweep = lines
     assert mentions(trial, "p50", "lost")
@@ -166,7 +170,7 @@ def test_a_terminal_gets_one_bar_and_one_line_per_result(tmp_path: Path) -> None
     assert re.search(r"\|#*-+\|", stream.getvalue())
 
 
-def test_a_stopped_run_goes_on_with_what_is_left_and_keeps_what_is_whole(
+def test_resumed_run_keeps_finished_trials_and_runs_the_rest(
     tmp_path: Path,
 ) -> None:
     scenario = tiny("[trials]\ncount = 2\n" + HALF, steps=ORDER_FIRST)
@@ -174,28 +178,30 @@ def test_a_stopped_run_goes_on_with_what_is_left_and_keeps_what_is_whole(
 
     async def stopped() -> None:
         terminal.stop = asyncio.current_task().cancel  # type: ignore[union-attr]
-        await run_all(Request(scenario, ("synthetic",), tmp_path, 5), terminal)
+        await measure_all_targets(
+            RunRequest(scenario, ("synthetic",), tmp_path, 5), terminal
+        )
 
     with pytest.raises(asyncio.CancelledError):
         run_loop(stopped())
     folder = RunFolder.open((tmp_path / "latest").resolve())
     assert "--resume" in terminal.lines[-1]
-    done = folder.finished("synthetic", TRIAL)
+    done = folder.finished_folders("synthetic", TRIAL_PREFIX)
     assert len(done) == 1
     kept = (done[0][1] / "history.jsonl").read_bytes()
-    folder.trial("synthetic", 9).joinpath("history.jsonl").write_text("torn")
+    folder.trial_folder("synthetic", 9).joinpath("history.jsonl").write_text("torn")
 
     run_loop(resume(folder.path, Terminal(io.StringIO())))
     result = analyse_run(folder)
     (target,) = result.targets
-    assert [t.repetition for t in target.at("half")] == [1, 2]
+    assert [t.repetition for t in target.valid_trials_at("half")] == [1, 2]
     assert len(target.probes) == 2, "the knee is not searched again"
     assert not (folder.path / "targets/synthetic/trial-9").exists()
     assert (done[0][1] / "history.jsonl").read_bytes() == kept
     assert len(result.manifest["resumed"]) == 1
 
 
-def test_an_interrupted_trial_is_reported_and_kept_when_the_run_goes_on(
+def test_interrupted_trial_is_reported_and_kept_on_resume(
     tmp_path: Path,
 ) -> None:
     scenario = tiny(baseline_s="120")
@@ -203,7 +209,9 @@ def test_an_interrupted_trial_is_reported_and_kept_when_the_run_goes_on(
 
     async def stopped() -> None:
         terminal.stop = asyncio.current_task().cancel  # type: ignore[union-attr]
-        await run_all(Request(scenario, ("synthetic",), tmp_path, 5), terminal)
+        await measure_all_targets(
+            RunRequest(scenario, ("synthetic",), tmp_path, 5), terminal
+        )
 
     with pytest.raises(asyncio.CancelledError):
         run_loop(stopped())
@@ -220,7 +228,7 @@ def test_an_interrupted_trial_is_reported_and_kept_when_the_run_goes_on(
     assert mentions(told, "was interrupted")
     assert "came late" not in told
     assert "interruptions was" not in told
-    history = folder.trial("synthetic", 1) / "history.jsonl"
+    history = folder.trial_folder("synthetic", 1) / "history.jsonl"
     kept = history.read_bytes()
 
     # Resume the same run with shorter trials.
@@ -231,7 +239,7 @@ def test_an_interrupted_trial_is_reported_and_kept_when_the_run_goes_on(
     assert history.read_bytes() == kept
 
 
-def test_a_shop_with_a_past_is_judged_by_its_own_orders(tmp_path: Path) -> None:
+def test_preloaded_orders_are_excluded_from_the_audit(tmp_path: Path) -> None:
     result = campaign(tiny(baseline_s="0.3", past_orders="120"), tmp_path)
     (target,) = result.targets
     (trial,) = target.trials
@@ -240,7 +248,7 @@ def test_a_shop_with_a_past_is_judged_by_its_own_orders(tmp_path: Path) -> None:
     assert result.passes, trial.checks
 
 
-def test_a_run_of_other_versions_is_not_gone_on_with(tmp_path: Path) -> None:
+def test_run_with_different_library_versions_cannot_be_resumed(tmp_path: Path) -> None:
     result = campaign(tiny(baseline_s="0.3"), tmp_path)
     path = result.folder / "manifest.json"
     manifest = read_json(path)
@@ -250,9 +258,9 @@ def test_a_run_of_other_versions_is_not_gone_on_with(tmp_path: Path) -> None:
         run_loop(resume(result.folder, Terminal(io.StringIO())))
 
 
-def test_a_run_of_an_earlier_release_goes_on_and_says_so(tmp_path: Path) -> None:
+def test_run_of_an_earlier_release_resumes_with_a_caveat(tmp_path: Path) -> None:
     result = campaign(tiny(baseline_s="0.3"), tmp_path)
-    assert "began with chandlery" not in " ".join(limits_of(result))
+    assert "began with chandlery" not in " ".join(all_caveats(result))
     path = result.folder / "manifest.json"
     manifest = read_json(path)
     manifest["packages"] |= {"chandlery": "0.1.0", "aiohttp": "0.0.1"}
@@ -261,10 +269,10 @@ def test_a_run_of_an_earlier_release_goes_on_and_says_so(tmp_path: Path) -> None
     run_loop(resume(result.folder, Terminal(io.StringIO())))
     result = analyse_run(RunFolder.open(result.folder))
     assert [trial.number for trial in result.targets[0].trials] == [2]
-    assert mentions(" ".join(limits_of(result)), "chandlery 0.1.0")
+    assert mentions(" ".join(all_caveats(result)), "chandlery 0.1.0")
 
 
-def test_an_invalid_trial_is_run_again_so_often_and_stays_with_its_reason(
+def test_invalid_trial_is_rerun_up_to_the_limit_and_reported(
     tmp_path: Path,
 ) -> None:
     # No generator can meet this lag limit, so every trial is rejected.
@@ -275,22 +283,22 @@ def test_an_invalid_trial_is_run_again_so_often_and_stays_with_its_reason(
     (target,) = result.targets
     assert [t.number for t in target.trials] == [1, 2, 3]
     assert not result.is_valid
-    page = write_page(result, tmp_path / "report.html").read_text()
+    page = write_html_report(result, tmp_path / "report.html").read_text()
     assert page.count("INVALID: generator lag p99") >= 3
 
 
-def test_a_run_that_goes_on_has_time_for_its_invalid_trials(tmp_path: Path) -> None:
+def test_resumed_run_gets_time_to_rerun_its_invalid_trials(tmp_path: Path) -> None:
     late = {"lag_p99_ms": "0.1", "lag_share_of_p99": "0", "reruns_max": "1"}
     result = campaign(tiny(baseline_s="0.3", time_budget_s="1", **late), tmp_path)
     assert len(result.targets[0].trials) == 1
     longer = tiny(baseline_s="0.3", time_budget_s="600", **late)
     (result.folder / "scenario.toml").write_text(longer.source)
-    write_json(result.folder / MANIFEST, {**result.manifest, "spent_s": 600})
+    write_json(result.folder / MANIFEST_FILE, {**result.manifest, "spent_s": 600})
     folder = run_loop(resume(result.folder, Terminal(io.StringIO())))
     assert len(analyse_run(folder).targets[0].trials) == 2
 
 
-def test_no_more_trials_than_the_time_allows_and_the_rest_is_named(
+def test_trials_beyond_the_time_budget_are_skipped_and_listed(
     tmp_path: Path,
 ) -> None:
     text = '[trials]\ncount = 3\n[[load]]\nname = "low"\nsessions_per_s = 9\n'
@@ -299,11 +307,11 @@ def test_no_more_trials_than_the_time_allows_and_the_rest_is_named(
     assert len(target.trials) == 1, "the first trial of a load is always made"
     left_out = result.manifest["left_out"]
     assert [cell["repetition"] for cell in left_out] == [2, 3]
-    page = write_page(result, tmp_path / "report.html").read_text()
+    page = write_html_report(result, tmp_path / "report.html").read_text()
     assert mentions(page, "2 trials not run", "time budget")
 
 
-def test_a_target_that_cannot_be_reached_is_missing_and_the_others_go_on(
+def test_unreachable_target_is_reported_missing_and_others_are_measured(
     tmp_path: Path,
 ) -> None:
     nobody = f"chain=http://{CLOSED_PORT}"
@@ -325,7 +333,7 @@ class StopAt(Terminal):
         self.lines: list[str] = []
         self.stop: Callable[[], object] | None = None
 
-    def say(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         self.lines.append(text)
         if self.prefix.startswith(self._words) and self.stop is not None:
             stop, self.stop = self.stop, None
@@ -354,15 +362,15 @@ STANDARD = load_scenario(find_scenario("standard"))
 TARGETS = ("single", "replicated", "validators-4")
 
 
-def test_every_load_is_measured_as_often_as_the_scenario_says_on_every_target() -> None:
-    cells = cells_of(STANDARD, TARGETS, 7)
+def test_plan_has_the_configured_trials_for_every_load_and_target() -> None:
+    cells = plan_trials(STANDARD, TARGETS, 7)
     assert len(cells) == (6 + 2 + 2 + 2) * 3
     seen = {(c.target, c.load.name, c.repetition) for c in cells}
     assert len(seen) == len(cells)
 
 
 def test_targets_are_interleaved_and_each_goes_first_equally_often() -> None:
-    cells = cells_of(STANDARD, TARGETS, 7)
+    cells = plan_trials(STANDARD, TARGETS, 7)
     rounds = [cells[at : at + 3] for at in range(0, len(cells), 3)]
     for members in rounds:
         assert {c.target for c in members} == set(TARGETS)
@@ -372,8 +380,8 @@ def test_targets_are_interleaved_and_each_goes_first_equally_often() -> None:
     assert [c.repetition for c in cells] == sorted(c.repetition for c in cells)
 
 
-def test_all_targets_face_the_same_crowds_and_no_two_trials_of_one_the_same() -> None:
-    cells = cells_of(STANDARD, TARGETS, 7)
+def test_targets_share_seeds_and_each_trial_has_a_distinct_seed() -> None:
+    cells = plan_trials(STANDARD, TARGETS, 7)
     for target in TARGETS:
         seeds = [c.seed for c in cells if c.target == target]
         assert len(set(seeds)) == len(seeds)
@@ -382,15 +390,15 @@ def test_all_targets_face_the_same_crowds_and_no_two_trials_of_one_the_same() ->
     assert not {probe_seed(7, n) for n in range(50)} & {c.seed for c in cells}
 
 
-def test_faults_come_at_the_loads_that_ask_for_them_and_so_often() -> None:
+def test_faults_are_planned_only_at_the_configured_loads_and_trials() -> None:
     loads = LOW + HALF.replace("0.5", "0.5\nwith_fault = true")
     scenario = parse_scenario(made_run.QUICK + "[trials]\ncount = 3\n" + loads, "x")
-    hit = {c.key for c in cells_of(scenario, TARGETS, 7) if c.with_fault}
+    hit = {c.key for c in plan_trials(scenario, TARGETS, 7) if c.with_fault}
     assert hit == {("half", 1)}
 
 
 def test_standard_fails_each_kind_of_component_alone_and_for_equally_long() -> None:
-    cells = fault_cells(STANDARD, parse_targets(STANDARD.targets), 7)
+    cells = plan_fault_trials(STANDARD, parse_targets(STANDARD.targets), 7)
     trials = [(cell.target, cell.scenario(STANDARD)) for cell in cells]
     assert {len(trial.faults) for _, trial in trials} == {1}
     assert len({trial.phases for _, trial in trials}) == 1
@@ -398,17 +406,17 @@ def test_standard_fails_each_kind_of_component_alone_and_for_equally_long() -> N
     assert roles == {"primary", "standby", "web", "balancer"}
     matched = [name for name, trial in trials if trial.faults[0].detection_s == 20]
     assert matched == ["redundant", "validators-4"] * 3
-    assert not any(cell.with_fault for cell in cells_of(STANDARD, TARGETS, 7))
+    assert not any(cell.with_fault for cell in plan_trials(STANDARD, TARGETS, 7))
 
 
 def test_standard_repeats_each_fault_at_three_moments_shared_by_all_targets() -> None:
     moments: dict[str, dict[str, list[float]]] = {}
-    for cell in fault_cells(STANDARD, parse_targets(STANDARD.targets), 7):
+    for cell in plan_fault_trials(STANDARD, parse_targets(STANDARD.targets), 7):
         (fault,) = cell.scenario(STANDARD).faults
         assert fault.kind in ("machine-loss", "crash")
         by_target = moments.setdefault(cell.load.name, {})
         by_target.setdefault(cell.target, []).extend(
-            fault_moments(fault, f"{cell.seed}/0")
+            fault_times_s(fault, f"{cell.seed}/0")
         )
     for by_target in moments.values():
         (shared,) = {tuple(some) for some in by_target.values()}
@@ -422,7 +430,7 @@ def test_repeats_without_a_separate_trial_are_refused(tmp_path: Path) -> None:
 
 
 def test_standard_also_runs_orders_only_and_reads_only() -> None:
-    mixes = {c.scenario(STANDARD).operations for c in cells_of(STANDARD, TARGETS, 7)}
+    mixes = {c.scenario(STANDARD).operations for c in plan_trials(STANDARD, TARGETS, 7)}
     assert mixes == {STANDARD.operations, ("place_order",), ("browse",)}
 
 
@@ -440,24 +448,24 @@ def test_separate_fault_trials_and_loads_without_orders_are_reported(tmp_path) -
     assert (low.faults, crashed.load_name) == ([], "server")
     assert [fault.not_run for fault in crashed.faults] == [None]
     assert result.is_valid
-    page = write_page(result, tmp_path / "report.html").read_text()
+    page = write_html_report(result, tmp_path / "report.html").read_text()
     assert mentions(page, "reads: 30 sessions/s", "Outage (RTO)")
 
 
-def test_after_two_trials_of_a_quick_run_there_is_something_to_compare() -> None:
+def test_first_two_trials_of_a_quick_run_cover_both_backends() -> None:
     quick = load_scenario(find_scenario("quick"))
     kinds = {name: name.startswith("validators") for name in quick.targets}
-    cells = cells_of(quick, quick.targets, 5)
-    ordered = both_worlds_first(cells, kinds)
+    cells = plan_trials(quick, quick.targets, 5)
+    ordered = both_backends_first(cells, kinds)
     assert [c.target for c in ordered] == ["single", "validators-4", "redundant"]
     assert sorted(map(str, ordered)) == sorted(map(str, cells))
-    alone = cells_of(quick, ["single", "redundant"], 5)
-    assert both_worlds_first(alone, kinds) == alone
+    alone = plan_trials(quick, ["single", "redundant"], 5)
+    assert both_backends_first(alone, kinds) == alone
 
 
-def test_a_quick_run_is_one_trial_a_target_with_the_seed_that_was_asked() -> None:
+def test_quick_run_has_one_trial_per_target_with_the_given_seed() -> None:
     quick = load_scenario(find_scenario("quick"))
-    cells = cells_of(quick, quick.targets, 5)
+    cells = plan_trials(quick, quick.targets, 5)
     assert [c.target for c in cells] == list(quick.targets)
     assert all(c.seed == 5 and c.with_fault for c in cells)
 
@@ -473,27 +481,29 @@ def test_a_published_scenario_has_time_to_repeat_invalid_trials(name: str) -> No
     assert scenario.time_budget_s >= 2 * expected_s
 
 
-def test_expectations_follow_what_trials_have_taken() -> None:
-    pace = TimeEstimate()
-    before = pace.trial_s("single", 30.0)
+def test_time_estimate_learns_from_completed_trials() -> None:
+    pace = RunTimeEstimator()
+    before = pace.expected_trial_s("single", 30.0)
     for seconds in (36.0, 38.0):
-        pace.took("single", 30.0, seconds)
-    assert pace.trial_s("single", 30.0) == 37.0 != before
+        pace.record_trial("single", 30.0, seconds)
+    assert pace.expected_trial_s("single", 30.0) == 37.0 != before
     for shorter, longer in pairwise((10.0, 30.0, 90.0)):
-        assert pace.trial_s("other", shorter) < pace.trial_s("other", longer)
+        assert pace.expected_trial_s("other", shorter) < pace.expected_trial_s(
+            "other", longer
+        )
 
 
 @pytest.mark.parametrize("capacity", [0, 120, 250, 700, 1400, 10**6])
 def test_the_default_sweep_is_short_whatever_the_capacity(capacity: float) -> None:
-    tried: list[Tried] = []
-    while rate := next_rate(QUICK.knee, tried):
-        tried.append(Tried(rate, rate <= capacity))
+    tried: list[RateOutcome] = []
+    while rate := next_untried_rate(QUICK.knee, tried):
+        tried.append(RateOutcome(rate, rate <= capacity))
     probes = (probe_scenario(QUICK, one.sessions_per_s) for one in tried)
     assert sum(probe.phases.load_s for probe in probes) < 55
 
 
 def test_the_default_observes_one_loss_for_equally_long_on_every_target() -> None:
-    trials = [cell.scenario(QUICK) for cell in cells_of(QUICK, QUICK.targets, 1)]
+    trials = [cell.scenario(QUICK) for cell in plan_trials(QUICK, QUICK.targets, 1)]
     assert [[fault.kind for fault in trial.faults] for trial in trials] == [
         ["machine-loss"]
     ] * 3
@@ -503,7 +513,7 @@ def test_the_default_observes_one_loss_for_equally_long_on_every_target() -> Non
 # A concurrent installation is paused during measurements.
 
 
-async def test_a_build_is_frozen_while_measured_and_then_waited_for(
+async def test_background_install_is_paused_during_measurement_and_then_awaited(
     tmp_path: Path,
 ) -> None:
     done = tmp_path / "done"
@@ -513,29 +523,29 @@ async def test_a_build_is_frozen_while_measured_and_then_waited_for(
         start_new_session=True,
     )
     beside = BackgroundInstall(build.pid)
-    with beside.frozen():
+    with beside.paused():
         await asyncio.to_thread(os.waitid, os.P_PID, build.pid, os.WSTOPPED)
-        assert [beside.runs] == [True]
+        assert [beside.is_running] == [True]
     await asyncio.to_thread(os.waitid, os.P_PID, build.pid, os.WCONTINUED)
-    assert not await beside.ended(within_s=0)
-    waiting = asyncio.create_task(beside.ended())
+    assert not await beside.wait_for_exit(within_s=0)
+    waiting = asyncio.create_task(beside.wait_for_exit())
     with done.open("w"):
         pass
     assert await waiting
-    assert [beside.runs] == [False]
+    assert [beside.is_running] == [False]
     await build.wait()
-    with beside.frozen():
+    with beside.paused():
         """Freezing succeeds even when no process is left."""
 
 
-async def test_without_an_installation_nobody_is_waited_for() -> None:
+async def test_run_without_a_background_install_does_not_wait() -> None:
     nobody = BackgroundInstall()
-    with nobody.frozen():
-        assert not nobody.runs
-    await nobody.ended()
+    with nobody.paused():
+        assert not nobody.is_running
+    await nobody.wait_for_exit()
 
 
-def test_a_run_does_not_freeze_itself() -> None:
+def test_beside_option_rejects_the_runs_own_process_group() -> None:
     for group in (os.getpgrp(), 1, -1):
         with pytest.raises(BenchError, match="--beside is the process group"):
             BackgroundInstall(group)

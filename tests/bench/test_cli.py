@@ -78,7 +78,9 @@ def test_errors_are_one_line_with_advice(
     assert "Traceback" not in ran.stderr
 
 
-def test_a_report_is_made_again_and_tells_by_its_exit_code(tmp_path: Path) -> None:
+def test_report_command_regenerates_the_report_and_sets_the_exit_code(
+    tmp_path: Path,
+) -> None:
     run = make_run(tmp_path)
     ran = bench("report", str(tmp_path / "latest"))
     assert ran.returncode == 5, "a target is missing"
@@ -109,7 +111,7 @@ def test_a_report_is_made_again_and_tells_by_its_exit_code(tmp_path: Path) -> No
         (("--accounts", "mine.json"), "--accounts"),
     ],
 )
-def test_a_run_that_goes_on_is_not_told_of_another(
+def test_resume_rejects_options_that_differ_from_the_stored_run(
     words: tuple[str, ...], flag: str, tmp_path: Path
 ) -> None:
     kept = {"target_texts": ["single"], "seed": 7, "accounts": ""}
@@ -123,7 +125,7 @@ def test_a_run_that_goes_on_is_not_told_of_another(
 
 
 @pytest.mark.smoke
-def test_a_run_from_start_to_report(tmp_path: Path) -> None:
+def test_run_command_measures_a_target_and_writes_a_report(tmp_path: Path) -> None:
     path = short_scenario(tmp_path, load_s=2)
     words = ["run", str(path), "--target", "synthetic", "--out", str(tmp_path / "r")]
     ran = subprocess.run(
@@ -190,7 +192,7 @@ def _wait_for_family(pid: int) -> list[psutil.Process]:
 
 
 @pytest.mark.system
-def test_sigterm_removes_the_target_and_reports_the_part(tmp_path: Path) -> None:
+def test_sigterm_stops_the_target_and_reports_partial_results(tmp_path: Path) -> None:
     scenario, temporary = tmp_path / "long.toml", tmp_path / "tmp"
     scenario.write_text(tiny(baseline_s="300", time_budget_s="900").source)
     temporary.mkdir()

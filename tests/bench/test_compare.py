@@ -9,76 +9,80 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.commands.compare import (
-    SCENARIO,
+    SCENARIO_FILE,
     check_faults,
-    keep_targets,
     new_manifest,
-    open_again,
-    specs_of,
+    reopen_run,
+    save_target_secrets,
+    stored_target_specs,
+    stored_target_texts,
     target_errors,
-    targets_of,
     without_secrets,
 )
 from chandlery.bench.errors import BenchError, Fields
-from chandlery.bench.results.folder import MANIFEST, RunFolder, write_json
+from chandlery.bench.results.folder import MANIFEST_FILE, RunFolder, write_json
 from chandlery.bench.targets.spec import parse_targets
 from chandlery.bench.workload.reading import (
     find_scenario,
     load_scenario,
     parse_scenario,
 )
-from chandlery.bench.workload.scenario import SHIPPED
+from chandlery.bench.workload.scenario import SHIPPED_SCENARIOS_DIR
 from tests.bench.made_run import QUICK
 
 TEXTS = ("chain=https://me:hunter2@node.example/v3/hunter2", "single")
 
 
-def test_a_run_that_goes_on_knows_what_its_manifest_hides(tmp_path: Path) -> None:
+def test_resumed_run_recovers_url_secrets_omitted_from_the_manifest(
+    tmp_path: Path,
+) -> None:
     run, specs = RunFolder.create(tmp_path, "secret"), parse_targets(TEXTS)
     quick = load_scenario(find_scenario("quick"))
     source = quick.source + f"# targets = {json.dumps(TEXTS)}\n"
     scenario = dataclasses.replace(quick, source=source, targets=TEXTS)
-    keep_targets(run, specs)
+    save_target_secrets(run, specs)
     manifest = new_manifest(scenario, specs, 1, run)
     assert "hunter2" not in json.dumps(manifest)
     assert "hunter2" not in without_secrets(scenario, specs).source
     assert manifest["targets"] == ["chain-node.example", "single"]
     fields = Fields(manifest, "manifest")
-    assert targets_of(run.path, fields) == TEXTS
+    assert stored_target_texts(run.path, fields) == TEXTS
     kept = run.path / "secrets.json"
     assert kept.stat().st_mode & 0o777 == 0o600
     kept.unlink()
     with pytest.raises(BenchError, match=r"secrets\.json.*bring"):
-        targets_of(run.path, fields)
+        stored_target_texts(run.path, fields)
 
 
 def test_a_run_without_secrets_keeps_no_file_for_them(tmp_path: Path) -> None:
     run = RunFolder.create(tmp_path, "open")
-    keep_targets(run, parse_targets(("chain=http://127.0.0.1:8545", "single")))
+    save_target_secrets(run, parse_targets(("chain=http://127.0.0.1:8545", "single")))
     assert not (run.path / "secrets.json").exists()
 
 
 @pytest.mark.parametrize(
     ("left_out", "spent_s"), [([{"target": "single"}], 0), ([], 9)]
 )
-def test_a_run_whose_time_was_over_has_it_again_when_it_goes_on(
+def test_resuming_resets_an_exhausted_time_budget(
     tmp_path: Path, left_out: list[dict[str, str]], spent_s: float
 ) -> None:
     run, specs = RunFolder.create(tmp_path, "short"), parse_targets(("single",))
     scenario = load_scenario(find_scenario("quick"))
     manifest = new_manifest(scenario, specs, 1, run)
-    write_json(run.path / MANIFEST, manifest | {"spent_s": 9, "left_out": left_out})
-    (run.path / SCENARIO).write_text(scenario.source)
-    *_, found = open_again(run.path)
+    write_json(
+        run.path / MANIFEST_FILE, manifest | {"spent_s": 9, "left_out": left_out}
+    )
+    (run.path / SCENARIO_FILE).write_text(scenario.source)
+    *_, found = reopen_run(run.path)
     assert (found["spent_s"], found["left_out"]) == (spent_s, [])
 
 
-def test_a_run_goes_on_in_the_folders_that_it_has(tmp_path: Path) -> None:
+def test_resumed_run_keeps_its_stored_target_names(tmp_path: Path) -> None:
     manifest = {
         "target_texts": ["chain=http://127.0.0.1:8545/rpc"],
         "targets": ["chain-127.0.0.1-8545-rpc"],  # as the first release named it
     }
-    (spec,) = specs_of(tmp_path, Fields(manifest, "manifest"))
+    (spec,) = stored_target_specs(tmp_path, Fields(manifest, "manifest"))
     assert (spec.name, spec.where) == (
         "chain-127.0.0.1-8545-rpc",
         "http://127.0.0.1:8545/rpc",
@@ -96,8 +100,10 @@ def check(faults: str, targets: str) -> None:
     check_faults(scenario, parse_targets(tuple(targets.split())), "mine.toml")
 
 
-@pytest.mark.parametrize("path", sorted(SHIPPED.glob("*.toml")), ids=lambda p: p.stem)
-def test_every_shipped_scenario_breaks_something_in_its_targets(path) -> None:  # type: ignore[no-untyped-def]
+@pytest.mark.parametrize(
+    "path", sorted(SHIPPED_SCENARIOS_DIR.glob("*.toml")), ids=lambda p: p.stem
+)
+def test_faults_of_every_shipped_scenario_match_its_targets(path) -> None:  # type: ignore[no-untyped-def]
     scenario = load_scenario(path)
     check_faults(scenario, parse_targets(scenario.targets), path.name)
 
@@ -115,7 +121,7 @@ def test_every_shipped_scenario_breaks_something_in_its_targets(path) -> None:  
         ("roles=['validator']\ntargets=['a']", "a:chain=http://a:1", "its URL alone"),
     ],
 )
-def test_a_fault_that_breaks_nothing_is_refused(
+def test_fault_that_matches_no_component_is_rejected(
     fault: str, targets: str, told: str
 ) -> None:
     with pytest.raises(BenchError, match=told):
@@ -131,7 +137,7 @@ def test_a_fault_that_breaks_nothing_is_refused(
         ("roles=['server']", "chain=http://a:1"),
     ],
 )
-def test_one_target_that_it_can_hit_is_enough(fault: str, targets: str) -> None:
+def test_fault_is_accepted_if_it_matches_one_target(fault: str, targets: str) -> None:
     check(f"{FAULT}{fault}\n", targets)
 
 

@@ -4,15 +4,15 @@ import pytest
 
 from chandlery.bench.results.document import (
     FIGURE_NAMES,
-    listed,
-    milliseconds,
-    number,
-    percent,
-    plural,
+    format_count,
+    format_milliseconds,
+    format_number,
+    format_percent,
+    format_seconds,
+    join_with_and,
     quantile_name,
-    seconds,
 )
-from chandlery.bench.workload.scenario import PRIMARY
+from chandlery.bench.workload.scenario import PRIMARY_METRICS
 
 
 @pytest.mark.parametrize(
@@ -28,28 +28,30 @@ from chandlery.bench.workload.scenario import PRIMARY
         (0.00000123, "0.00000123"),
     ],
 )
-def test_numbers_keep_three_digits(value: float | None, text: str) -> None:
-    assert number(value) == text
+def test_numbers_are_formatted_with_three_significant_digits(
+    value: float | None, text: str
+) -> None:
+    assert format_number(value) == text
 
 
-def test_times_change_their_unit_at_a_second() -> None:
-    assert milliseconds(12.34) == "12.3 ms"
-    assert milliseconds(1234.0) == "1.23 s"
-    assert (milliseconds(None), seconds(None)) == ("n/a", "n/a")
-    assert seconds(6.04) == "6.04 s"
+def test_durations_switch_from_milliseconds_to_seconds_at_one_second() -> None:
+    assert format_milliseconds(12.34) == "12.3 ms"
+    assert format_milliseconds(1234.0) == "1.23 s"
+    assert (format_milliseconds(None), format_seconds(None)) == ("n/a", "n/a")
+    assert format_seconds(6.04) == "6.04 s"
 
 
-def test_a_share_below_one_is_never_rounded_up_to_all() -> None:
-    assert percent(1.0) == "100 %"
-    assert percent(0.999999) == "> 99.99 %"
-    assert percent(0.98765) == "98.77 %"
+def test_fraction_below_one_is_never_rounded_to_100_percent() -> None:
+    assert format_percent(1.0) == "100 %"
+    assert format_percent(0.999999) == "> 99.99 %"
+    assert format_percent(0.98765) == "98.77 %"
 
 
-def test_names_and_lists() -> None:
+def test_quantile_names_plurals_and_lists_are_formatted() -> None:
     assert [quantile_name(q) for q in (0.5, 0.99, 0.999)] == ["p50", "p99", "p99.9"]
-    assert [plural(n, "order") for n in (1, 2000)] == ["1 order", "2,000 orders"]
-    assert listed(["a", "b", "c"]) == "a, b and c"
+    assert [format_count(n, "order") for n in (1, 2000)] == ["1 order", "2,000 orders"]
+    assert join_with_and(["a", "b", "c"]) == "a, b and c"
 
 
-def test_every_figure_that_a_scenario_may_declare_has_a_name_for_people() -> None:
-    assert set(FIGURE_NAMES) == set(PRIMARY)
+def test_every_primary_metric_has_a_display_name() -> None:
+    assert set(FIGURE_NAMES) == set(PRIMARY_METRICS)

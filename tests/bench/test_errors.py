@@ -2,11 +2,11 @@
 
 import pytest
 
-from chandlery.bench.errors import BenchError, within
+from chandlery.bench.errors import BenchError, check_range
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), 0.0, -1.0])
-def test_a_number_of_the_command_line_keeps_to_its_bounds(value: float) -> None:
-    assert within("--rate", 5.0, 1, 10) == 5.0
+def test_numeric_option_outside_its_range_is_rejected(value: float) -> None:
+    assert check_range("--rate", 5.0, 1, 10) == 5.0
     with pytest.raises(BenchError, match="--rate: a number from 1 to 10, not"):
-        within("--rate", value, 1, 10)
+        check_range("--rate", value, 1, 10)

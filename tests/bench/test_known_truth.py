@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.analysis.objective import pauses_of
+from chandlery.bench.analysis.objective import generator_stalls
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.results.descriptor import Descriptor
 from chandlery.bench.results.history import RawTrial, read_trial
@@ -23,8 +23,8 @@ from chandlery.bench.results.samples import Record
 from chandlery.bench.running import campaign
 from chandlery.bench.running.session import run_loop
 from chandlery.bench.running.trial import TrialPlan, run_trial
-from chandlery.bench.targets.launch import Launcher, Running
-from chandlery.bench.targets.synthetic_target import Truth
+from chandlery.bench.targets.launch import Launcher, RunningTarget
+from chandlery.bench.targets.synthetic_target import SyntheticSettings
 from chandlery.bench.workload.reading import parse_scenario
 from chandlery.bench.workload.scenario import Scenario, trial_scenario
 from tests.bench.made_run import QUICK
@@ -73,7 +73,7 @@ def scenario(changes: dict[str, str], faults: bool) -> Scenario:
 
 
 async def measure(
-    plan: Scenario, truth: Truth, folder: Path, is_probe: bool = False
+    plan: Scenario, truth: SyntheticSettings, folder: Path, is_probe: bool = False
 ) -> list[dict[str, Any]]:
     """Run one trial against the synthetic target and return the target's own log."""
     launcher = Launcher("synthetic", folder, truth=json.dumps(vars_of(truth)))
@@ -87,8 +87,8 @@ async def measure(
         await launcher.stop()
 
 
-def vars_of(truth: Truth) -> dict[str, Any]:
-    return {name: getattr(truth, name) for name in Truth.__slots__}
+def vars_of(truth: SyntheticSettings) -> dict[str, Any]:
+    return {name: getattr(truth, name) for name in SyntheticSettings.__slots__}
 
 
 def result_of(folder: Path, plan: Scenario) -> TrialResult:
@@ -99,7 +99,7 @@ def pauses_ns(raw: RawTrial, log: list[dict[str, Any]]) -> list[tuple[float, flo
     """Return the intervals in which the generator or the target detected its
     own stall.
     """
-    found: list[tuple[float, float]] = [*pauses_of(raw.lag, PAUSE_MS)]
+    found: list[tuple[float, float]] = [*generator_stalls(raw.lag, PAUSE_MS)]
     for line in log:
         if "kind" in line and line["waited_ms"] - line["delay_ms"] >= PAUSE_MS:
             at_ns = line["at"] - raw.facts["started_ns"]
@@ -137,7 +137,7 @@ def outage(tmp_path_factory: pytest.TempPathFactory) -> SimpleNamespace:
         "attempt_timeout_ms": "15000",
     }
     plan = scenario(changes, faults=True)
-    truth = Truth(latency_median_ms=1000.0, latency_sigma=0.25)
+    truth = SyntheticSettings(latency_median_ms=1000.0, latency_sigma=0.25)
     log = run_loop(measure(plan, truth, folder))
     raw = read_trial(folder)
     return SimpleNamespace(
@@ -157,7 +157,7 @@ def assert_quantiles(result: TrialResult, true_ms: Iterable[float], rel: float) 
         assert measured[quantile] == pytest.approx(expected_ms, rel=rel), quantile
 
 
-def test_latencies_cover_the_planted_delays_and_give_the_quantiles(outage) -> None:
+def test_latencies_include_the_injected_delays_and_give_the_quantiles(outage) -> None:
     """Both processes read one monotonic clock, so the order of events is exact."""
     started_ns = outage.raw.facts["started_ns"]
     began_ns = {e["reference"]: e["at"] - started_ns for e in outage.log if "kind" in e}
@@ -171,7 +171,7 @@ def test_latencies_cover_the_planted_delays_and_give_the_quantiles(outage) -> No
 
 
 @pytest.mark.long
-def test_the_harness_adds_little_to_the_planted_latencies(outage) -> None:
+def test_harness_adds_little_overhead_to_the_injected_latencies(outage) -> None:
     """This is a measurement of the harness's overhead; it needs an idle machine."""
     waited_ms, pauses = outage.waited_ms, pauses_ns(outage.raw, outage.log)
     # The target's log does not include stalls while a message is in transit.
@@ -193,7 +193,7 @@ def test_the_harness_adds_little_to_the_planted_latencies(outage) -> None:
     assert 0 < min(added_ms) < 6, min(added_ms)
 
 
-def test_a_planted_outage_ends_when_the_target_serves_again(outage) -> None:
+def test_injected_outage_ends_when_the_target_serves_again(outage) -> None:
     log, raw, result = outage.log, outage.raw, outage.result
     (course,) = result.faults
     assert course.asked_s is not None
@@ -217,7 +217,7 @@ def test_a_planted_outage_ends_when_the_target_serves_again(outage) -> None:
     assert result.passes, [check for check in result.checks if not check.passed]
 
 
-def test_a_probe_that_is_given_up_ends_with_its_last_order(tmp_path: Path) -> None:
+def test_aborted_probe_ends_with_its_last_order(tmp_path: Path) -> None:
     changes = {
         "sessions_per_s": "50",
         "warmup_s": "0",
@@ -227,7 +227,7 @@ def test_a_probe_that_is_given_up_ends_with_its_last_order(tmp_path: Path) -> No
         "order_latency_ms": "100",
         "order_quantile": "0.99",
     }
-    truth = Truth(latency_median_ms=300.0)
+    truth = SyntheticSettings(latency_median_ms=300.0)
     plan = scenario(changes, faults=False)
     run_loop(measure(plan, truth, tmp_path, is_probe=True))
     raw = read_trial(tmp_path)
@@ -235,7 +235,7 @@ def test_a_probe_that_is_given_up_ends_with_its_last_order(tmp_path: Path) -> No
     assert raw.components[-1]["at_ns"] < plan.phases.load_s * 1e9
 
 
-def test_planted_wrongs_are_found_exactly(tmp_path: Path) -> None:
+def test_audit_finds_exactly_the_injected_anomalies(tmp_path: Path) -> None:
     changes = {
         "sessions_per_s": "60",
         "warmup_s": "1",
@@ -245,7 +245,7 @@ def test_planted_wrongs_are_found_exactly(tmp_path: Path) -> None:
         **PATIENT,
     }
     plan = scenario(changes, faults=False)
-    log = run_loop(measure(plan, Truth(plants=True), tmp_path))
+    log = run_loop(measure(plan, SyntheticSettings(plants=True), tmp_path))
     result = result_of(tmp_path, plan)
 
     planted: dict[str, set[str]] = {}
@@ -293,7 +293,7 @@ def test_a_target_without_a_control_socket_is_measured_without_faults(
                 known.durability,
                 {},
             )
-            alone = Running("bare", bare, running.folder)
+            alone = RunningTarget("bare", bare, running.folder)
             await run_trial(TrialPlan(plan, 3, alone, tmp_path, lambda text: None))
         finally:
             await launcher.stop()
@@ -329,11 +329,13 @@ measured_s = 4
 
 
 @pytest.mark.long
-def test_a_report_finds_a_planted_capacity_latency_and_two_outages(
+def test_report_finds_the_known_capacity_latency_and_two_outages(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This measures real time, so it needs an idle machine."""
-    truth = Truth(latency_median_ms=200.0, latency_sigma=0.01, orders_per_s_max=50)
+    truth = SyntheticSettings(
+        latency_median_ms=200.0, latency_sigma=0.01, orders_per_s_max=50
+    )
     monkeypatch.setattr(
         campaign,
         "make_launcher",
@@ -359,7 +361,7 @@ def test_a_report_finds_a_planted_capacity_latency_and_two_outages(
 
 
 @pytest.mark.long
-def test_the_range_of_a_quick_sweep_contains_a_capacity_planted_with_stalls(
+def test_quick_sweep_range_contains_the_known_capacity_despite_stalls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This measures real time, so it needs an idle machine."""
@@ -369,7 +371,9 @@ def test_the_range_of_a_quick_sweep_contains_a_capacity_planted_with_stalls(
     )
     ranges = []
     for seed in range(20):
-        truth = Truth(seed=seed, orders_per_s_max=50, stall_every_s=3, stall_ms=400)
+        truth = SyntheticSettings(
+            seed=seed, orders_per_s_max=50, stall_every_s=3, stall_ms=400
+        )
         planted = json.dumps(vars_of(truth))
         monkeypatch.setattr(
             campaign,

@@ -8,21 +8,21 @@ import pytest
 from chandlery.bench.progress import Terminal
 
 
-def test_the_time_left_goes_down_while_a_trial_lasts(
+def test_remaining_time_decreases_during_a_trial(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     now_s = 1000.0
     monkeypatch.setattr(time, "monotonic", lambda: now_s)
     stream = io.StringIO()
     terminal = Terminal(stream)
-    terminal.prefix, terminal.done_s = "1/3 single: ", now_s + 46 * 60
+    terminal.prefix, terminal.expected_end_s = "1/3 single: ", now_s + 46 * 60
     terminal("baseline 5/900 s")
     now_s += 15 * 60
     terminal("stopping")
     now_s += 60 * 60
-    terminal.say("later than was expected")
+    terminal.print_line("later than was expected")
     terminal.prefix = ""
-    terminal.say("done")
+    terminal.print_line("done")
     lines = stream.getvalue().splitlines()
     starts = ["[0:00] 46 min", "[15:00] 31 min", "[75:00] 1 min", "[75:00] done"]
     ends = [

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.faults.devices import no_clocks
+from chandlery.bench.faults.devices import why_no_clock_shift
 from chandlery.bench.results.samples import Outcome
 from chandlery.bench.running.session import SteadyLoad, run_loop, steady_load
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.timeout(600)]
 
 @pytest.mark.parametrize("balancer", ["balancer", "balancer2"])
 def test_a_region_outage_needs_no_operator(balancer: str, tmp_path: Path) -> None:
-    if reason := no_clocks():
+    if reason := why_no_clock_shift():
         pytest.skip(reason)
 
     async def drill() -> None:
@@ -26,8 +26,8 @@ def test_a_region_outage_needs_no_operator(balancer: str, tmp_path: Path) -> Non
         async with steady_load(plan, lambda _: None) as session:
             distances = session.running.distances
             region = distances.sites[distances.site_of[balancer]].name
-            assert await session.well(DEADLINE_S) is not None
-            cut_s, _ = await session.begin("partition", region)
+            assert await session.wait_until_healthy(DEADLINE_S) is not None
+            cut_s, _ = await session.begin_fault("partition", region)
 
             def buyers_since(moment_s: float) -> set[int]:
                 """Return the sites whose customers have bought since this moment."""
@@ -42,8 +42,8 @@ def test_a_region_outage_needs_no_operator(balancer: str, tmp_path: Path) -> Non
                 assert session.now_s < cut_s + DEADLINE_S
                 await session.wait(0.5)
             print(f"all sites buy {session.now_s - cut_s:.1f} s after cutting {region}")
-            await session.end()
-            assert await session.well(DEADLINE_S) is not None
+            await session.end_fault()
+            assert await session.wait_until_healthy(DEADLINE_S) is not None
             await session.stop_arrivals()
             stored = [order.reference for order in (await session.audit()).orders]
             acknowledged = {

@@ -7,13 +7,21 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.cost import COST_FILE, CostResult, load_prices, save
-from chandlery.bench.analysis.metrics import BY_NAME
+from chandlery.bench.analysis.cost import COST_FILE, CostResult, load_prices, save_costs
+from chandlery.bench.analysis.metrics import METRICS_BY_NAME
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.analysis.statistics import Finding, Interval, Verdict
-from chandlery.bench.errors import BenchError, Exit
-from chandlery.bench.report.difference import Difference, conditions, differences
-from chandlery.bench.report.gate import conditions_of, exit_code_of
+from chandlery.bench.analysis.statistics import (
+    ComparisonOutcome,
+    MedianComparison,
+    MedianInterval,
+)
+from chandlery.bench.errors import BenchError, ExitCode
+from chandlery.bench.report.difference import (
+    RunDifference,
+    manifest_differences,
+    metric_differences,
+)
+from chandlery.bench.report.gate import evaluate_gate, gate_exit_code
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from tests.bench.analysis.test_cost import demand
 from tests.bench.made_run import make_run, make_series
@@ -29,18 +37,18 @@ def series(root: Path, **waits_ms: list[float]) -> RunResult:
 
 
 def found(a: RunResult, b: RunResult, metric: str) -> str:
-    (difference,) = [d for d in differences(a, b) if d.metric.name == metric]
+    (difference,) = [d for d in metric_differences(a, b) if d.metric.name == metric]
     return difference.sentence
 
 
-def test_a_run_beside_itself_differs_in_nothing(tmp_path: Path) -> None:
+def test_run_compared_with_itself_shows_no_difference(tmp_path: Path) -> None:
     run = series(tmp_path, single=STEADY)
-    assert conditions(run.manifest, run.manifest) == []
-    assert not any(d.verdict.is_claim for d in differences(run, run))
+    assert manifest_differences(run.manifest, run.manifest) == []
+    assert not any(d.verdict.is_significant for d in metric_differences(run, run))
 
 
 @pytest.mark.slow
-def test_a_slower_run_is_called_worse_only_with_an_interval_that_says_so(
+def test_slower_run_is_worse_only_if_the_difference_is_significant(
     tmp_path: Path,
 ) -> None:
     before = series(tmp_path / "a", single=STEADY)
@@ -58,87 +66,92 @@ def test_a_slower_run_is_called_worse_only_with_an_interval_that_says_so(
 @pytest.mark.parametrize(
     ("metric", "finding", "worse"),
     [
-        ("order_latency_ms_p50", Finding.HIGHER, True),
-        ("order_latency_ms_p50", Finding.LOWER, False),
-        ("goodput_orders_per_s", Finding.LOWER, True),
-        ("goodput_orders_per_s", Finding.HIGHER, False),
-        ("goodput_orders_per_s", Finding.UNDISTINGUISHED, False),
-        ("cpu_ms_per_order", Finding.TOO_FEW_TRIALS, False),
+        ("order_latency_ms_p50", ComparisonOutcome.HIGHER, True),
+        ("order_latency_ms_p50", ComparisonOutcome.LOWER, False),
+        ("goodput_orders_per_s", ComparisonOutcome.LOWER, True),
+        ("goodput_orders_per_s", ComparisonOutcome.HIGHER, False),
+        ("goodput_orders_per_s", ComparisonOutcome.UNDISTINGUISHED, False),
+        ("cpu_ms_per_order", ComparisonOutcome.TOO_FEW_TRIALS, False),
     ],
 )
-def test_which_way_is_worse(metric: str, finding: Finding, worse: bool) -> None:
-    verdict = Verdict(finding, 2.0, Interval(2.0, 1.5, 2.5, 0.93))
-    assert Difference("single", "low", BY_NAME[metric], verdict).is_worse is worse
+def test_direction_of_a_regression_depends_on_the_metric(
+    metric: str, finding: ComparisonOutcome, worse: bool
+) -> None:
+    verdict = MedianComparison(finding, 2.0, MedianInterval(2.0, 1.5, 2.5, 0.93))
+    assert (
+        RunDifference("single", "low", METRICS_BY_NAME[metric], verdict).is_worse
+        is worse
+    )
 
 
-def test_what_differed_between_the_runs_themselves_is_named(tmp_path: Path) -> None:
+def test_diff_lists_the_differences_between_manifests(tmp_path: Path) -> None:
     a = series(tmp_path, single=STEADY).manifest
     b = json.loads(json.dumps(a))
     b["packages"]["chandlery"] = "9.9"
     b["machine"]["cores"] = 64
     b["machine"]["fsync_ms"] = {"median": 9.0, "worst": 9.0}
     b["seed"] = 2
-    assert conditions(a, b) == [
+    assert manifest_differences(a, b) == [
         "seed: 1 and 2",
         "package chandlery: 0.1.0 and 9.9",
         "machine cores: 2 and 64",
     ]
 
 
-def code(result: RunResult, earlier: RunResult | None = None) -> Exit:
-    return exit_code_of(conditions_of(result, earlier))
+def code(result: RunResult, earlier: RunResult | None = None) -> ExitCode:
+    return gate_exit_code(evaluate_gate(result, earlier))
 
 
-def test_the_gate_opens_for_a_good_run(tmp_path: Path) -> None:
-    assert code(series(tmp_path, single=STEADY)) is Exit.OK
+def test_gate_passes_a_valid_run(tmp_path: Path) -> None:
+    assert code(series(tmp_path, single=STEADY)) is ExitCode.OK
 
 
-def test_the_gate_shuts_for_a_missing_target_a_failed_check_and_a_missed_objective(
+def test_gate_fails_on_missing_target_failed_check_or_missed_slo(
     tmp_path: Path,
 ) -> None:
-    assert code(analyse_run(make_run(tmp_path / "a"))) is Exit.INVALID_MEASUREMENT
+    assert code(analyse_run(make_run(tmp_path / "a"))) is ExitCode.INVALID_MEASUREMENT
 
     run = make_series(tmp_path / "b", {"single": STEADY})
     path = run.path / "targets/single/trial-3/audit.json"
     audit = read_json(path)
     write_json(path, {**audit, "orders": audit["orders"][1:]})
-    assert code(analyse_run(run)) is Exit.CHECK_FAILED
+    assert code(analyse_run(run)) is ExitCode.CHECK_FAILED
 
     slow = series(tmp_path / "c", single=[3100.0] * 6)
-    shut = [c for c in conditions_of(slow, None) if not c.holds]
+    shut = [c for c in evaluate_gate(slow, None) if not c.holds]
     assert {c.name for c in shut} == {
         f"single objective, trial {n}" for n in range(1, 7)
     }
     assert "within 3 s" in shut[0].detail
-    assert code(slow) is Exit.CHECK_FAILED
+    assert code(slow) is ExitCode.CHECK_FAILED
 
 
 @pytest.mark.slow
-def test_the_gate_against_an_earlier_run_shuts_for_what_is_surely_worse(
+def test_gate_fails_on_a_significant_regression_from_an_earlier_run(
     tmp_path: Path,
 ) -> None:
     before = series(tmp_path / "a", single=STEADY)
     slower = series(tmp_path / "b", single=[wait * 2 for wait in STEADY])
     wild = series(tmp_path / "c", single=[5.0, 30.0, 8.0, 25.0, 9.0, 40.0])
-    assert code(slower, before) is Exit.CHECK_FAILED
-    assert code(before, slower) is Exit.OK
-    assert code(wild, before) is Exit.INVALID_MEASUREMENT
+    assert code(slower, before) is ExitCode.CHECK_FAILED
+    assert code(before, slower) is ExitCode.OK
+    assert code(wild, before) is ExitCode.INVALID_MEASUREMENT
 
 
 def undecided(result: RunResult, earlier: RunResult) -> dict[str, str]:
-    found = conditions_of(result, earlier)
+    found = evaluate_gate(result, earlier)
     return {c.name: c.detail for c in found if c.holds is None}
 
 
 @pytest.mark.slow
-def test_what_the_trials_do_not_tell_is_undecided_and_says_what_would(
+def test_inconclusive_gate_condition_estimates_the_trials_needed(
     tmp_path: Path,
 ) -> None:
     one, slower = (series(tmp_path / str(ms), single=[ms]) for ms in (10.0, 200.0))
     told = undecided(slower, one)
     name = "single no worse: order_latency_ms_p50, low load"
     assert mentions(told[name], "1 trial", "6")
-    assert code(slower, one) is Exit.INVALID_MEASUREMENT
+    assert code(slower, one) is ExitCode.INVALID_MEASUREMENT
     wild = series(tmp_path / "wild", single=[5.0, 30.0, 8.0, 25.0, 9.0, 40.0])
     steady = series(tmp_path / "steady", single=STEADY)
     needed = re.search(r"about (\d+)", undecided(wild, steady)[name])
@@ -147,14 +160,14 @@ def test_what_the_trials_do_not_tell_is_undecided_and_says_what_would(
     assert undecided(steady, steady) == {}
 
 
-def test_a_run_that_measured_nothing_is_no_yardstick(tmp_path: Path) -> None:
+def test_gate_is_undecided_against_a_run_without_valid_trials(tmp_path: Path) -> None:
     run = series(tmp_path, single=STEADY)
     (target,) = run.targets
     nothing = dataclasses.replace(
         run, targets=[dataclasses.replace(target, trials=[], missing="gone")]
     )
     assert "no valid trial" in undecided(run, nothing)["single no worse"]
-    assert code(run, nothing) is Exit.INVALID_MEASUREMENT
+    assert code(run, nothing) is ExitCode.INVALID_MEASUREMENT
 
 
 def test_runs_of_different_scenarios_are_not_judged_against_each_other(
@@ -163,11 +176,13 @@ def test_runs_of_different_scenarios_are_not_judged_against_each_other(
     run = series(tmp_path, single=STEADY)
     other = dataclasses.replace(run.scenario, source="another")
     with pytest.raises(BenchError, match="of different scenarios"):
-        conditions_of(run, dataclasses.replace(run, scenario=other))
+        evaluate_gate(run, dataclasses.replace(run, scenario=other))
 
 
 @pytest.mark.slow
-def test_the_commands_print_and_return(tmp_path: Path) -> None:
+def test_diff_and_gate_commands_print_results_and_set_exit_codes(
+    tmp_path: Path,
+) -> None:
     a = make_series(tmp_path / "a", {"single": STEADY}).path
     b = make_series(tmp_path / "b", {"single": [2 * w for w in STEADY]}).path
     ran = bench("diff", str(a), str(b))
@@ -184,7 +199,7 @@ def test_the_commands_print_and_return(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_run_is_done_again_by_its_manifest_and_set_beside_the_first(
+def test_reproduce_repeats_a_run_and_compares_it_with_the_original(
     tmp_path: Path,
 ) -> None:
     from tests.bench.test_cli import short_scenario
@@ -209,11 +224,11 @@ def test_a_run_is_done_again_by_its_manifest_and_set_beside_the_first(
     )
 
 
-def test_a_run_becomes_a_page_that_says_of_what_it_speaks(tmp_path: Path) -> None:
+def test_published_page_names_the_machine_and_the_release(tmp_path: Path) -> None:
     waits = {"single": STEADY, "validators-4": [9 * wait for wait in STEADY]}
     run = make_series(tmp_path / "runs", waits)
     costs = [CostResult("single", demand=demand()), CostResult("none")]
-    save(run.path / COST_FILE, costs, load_prices(None).source)
+    save_costs(run.path / COST_FILE, costs, load_prices(None).source)
     ran = bench("publish", str(run.path), "--to", str(tmp_path / "docs"))
     assert ran.returncode == 0, ran.stderr
     page = (tmp_path / "docs/README.md").read_text()
@@ -229,7 +244,9 @@ def test_a_run_becomes_a_page_that_says_of_what_it_speaks(tmp_path: Path) -> Non
     assert str(tmp_path) not in page
 
 
-def test_a_manifest_that_is_not_enough_is_refused(tmp_path: Path) -> None:
+def test_reproduce_rejects_a_manifest_without_the_scenario_source(
+    tmp_path: Path,
+) -> None:
     path = tmp_path / "manifest.json"
     write_json(path, {"seed": 1})
     ran = bench("reproduce", str(path))

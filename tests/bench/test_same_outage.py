@@ -9,10 +9,10 @@ import pytest
 
 from chandlery.bench.analysis.failover import outages_of
 from chandlery.bench.analysis.run import TargetResult
-from chandlery.bench.analysis.spof import SLO_MS, Cell
+from chandlery.bench.analysis.spof import SLO_MS, FaultResult
 from chandlery.bench.analysis.trial import analyse_trial
 from chandlery.bench.clients.control import Control
-from chandlery.bench.commands.spof import judge
+from chandlery.bench.commands.spof import add_operation_verdicts
 from chandlery.bench.live.server import WatchedTarget
 from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.results.history import read_trial
@@ -75,9 +75,11 @@ async def run_watched(run: RunFolder, folder: Path) -> dict[str, Any]:
 
 
 @pytest.mark.system
-def test_planted_stalls_give_the_same_figures_everywhere(tmp_path: Path) -> None:
+def test_injected_stalls_give_same_outage_in_report_spof_and_live_page(
+    tmp_path: Path,
+) -> None:
     run = RunFolder(tmp_path)
-    folder = run.trial("synthetic", 1)
+    folder = run.trial_folder("synthetic", 1)
     live = run_loop(run_watched(run, folder))["outage"]
 
     raw = read_trial(folder)
@@ -85,8 +87,12 @@ def test_planted_stalls_give_the_same_figures_everywhere(tmp_path: Path) -> None
     (outage,) = outages_of(TargetResult("synthetic", None, None, None, [trial]), trial)
     report = outage.seconds, outage.last_affected_s, outage.longest_stall_s
 
-    cell = Cell("server", "server", "", "pause", begun_s=outage.impact.at_s, ended_s=99)
-    judged = judge(cell, raw.records, ["place_order"], {"place_order": None})
+    cell = FaultResult(
+        "server", "server", "", "pause", begun_s=outage.impact.at_s, ended_s=99
+    )
+    judged = add_operation_verdicts(
+        cell, raw.records, ["place_order"], {"place_order": None}
+    )
     spof = judged.operations["place_order"].as_json()
 
     print(report)

@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.metrics import BY_NAME, values_of
-from chandlery.bench.analysis.statistics import Finding, compare
+from chandlery.bench.analysis.metrics import METRICS_BY_NAME, metric_values
+from chandlery.bench.analysis.statistics import ComparisonOutcome, compare_medians
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.running.session import run_loop
 from chandlery.bench.running.trial import TrialPlan, run_trial
-from chandlery.bench.targets.launch import Launcher, Running
-from chandlery.bench.targets.synthetic_target import Truth
+from chandlery.bench.targets.launch import Launcher, RunningTarget
+from chandlery.bench.targets.synthetic_target import SyntheticSettings
 from chandlery.bench.workload.scenario import Scenario
 from tests.bench.test_known_truth import scenario, vars_of
 
@@ -33,7 +33,7 @@ SHORT = {
 
 
 async def trial(
-    running: Running, plan: Scenario, seed: int, folder: Path
+    running: RunningTarget, plan: Scenario, seed: int, folder: Path
 ) -> TrialResult:
     folder.mkdir(parents=True)
     told = TrialPlan(plan, seed, running, folder, lambda text: None, is_probe=True)
@@ -43,12 +43,12 @@ async def trial(
 
 @pytest.mark.long
 @pytest.mark.timeout(470)
-def test_of_twenty_comparisons_with_itself_eighteen_are_undistinguished(
+def test_target_compared_with_itself_shows_no_difference_in_18_of_20(
     tmp_path: Path,
 ) -> None:
     plan = dataclasses.replace(scenario(SHORT, faults=False), patience_ms=2000)
-    truth = Truth(latency_median_ms=20.0, latency_sigma=0.5)
-    metric = BY_NAME["order_latency_ms_p50"]
+    truth = SyntheticSettings(latency_median_ms=20.0, latency_sigma=0.5)
+    metric = METRICS_BY_NAME["order_latency_ms_p50"]
     findings = []
 
     async def compare_with_itself() -> None:
@@ -63,13 +63,15 @@ def test_of_twenty_comparisons_with_itself_eighteen_are_undistinguished(
                         folder = tmp_path / f"{run}-{number}-{side}"
                         found = await trial(running, plan, seed, folder)
                         sides[side].append(found)
-                a, b = (values_of(sides[side], metric) for side in ("a", "b"))
+                a, b = (metric_values(sides[side], metric) for side in ("a", "b"))
                 assert len(a) == len(b) == TRIALS
-                findings.append(compare(a, b, 1.1).finding)
+                findings.append(compare_medians(a, b, 1.1).finding)
         finally:
             await launcher.stop()
 
     run_loop(compare_with_itself())
     assert len(findings) == RUNS
-    claims = [f for f in findings if f in (Finding.HIGHER, Finding.LOWER)]
+    claims = [
+        f for f in findings if f in (ComparisonOutcome.HIGHER, ComparisonOutcome.LOWER)
+    ]
     assert len(claims) <= RUNS - 18, findings

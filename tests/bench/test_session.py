@@ -3,7 +3,7 @@ and none is failing.
 """
 
 from chandlery.bench.results.samples import Record
-from chandlery.bench.running.session import works_since
+from chandlery.bench.running.session import healthy_since_s
 from tests.bench.made_run import attempted
 
 OPERATIONS = ("browse", "track")
@@ -17,21 +17,21 @@ def both(ended_s: float) -> list[Record]:
     return [record("browse", ended_s), record("track", ended_s)]
 
 
-def test_it_is_well_since_the_last_failure() -> None:
+def test_target_is_healthy_since_its_last_failure() -> None:
     records = [record("browse", 97.0, "failed"), *both(99.5)]
-    assert works_since(records, OPERATIONS, 100.0) == 97.0
+    assert healthy_since_s(records, OPERATIONS, 100.0) == 97.0
 
 
-def test_an_operation_that_was_not_served_since_the_failure_is_not_well() -> None:
+def test_target_is_unhealthy_until_every_operation_succeeds_again() -> None:
     records = [*both(96.0), record("browse", 97.0, "failed"), record("browse", 99.0)]
-    assert works_since(records, OPERATIONS, 100.0) is None
+    assert healthy_since_s(records, OPERATIONS, 100.0) is None
 
 
-def test_silence_is_not_wellness() -> None:
+def test_target_without_recent_requests_is_not_healthy() -> None:
     # Hanging requests have not failed yet, and old successes prove nothing.
-    assert works_since(both(90.0), OPERATIONS, 100.0) is None
-    assert works_since([], OPERATIONS, 100.0) is None
+    assert healthy_since_s(both(90.0), OPERATIONS, 100.0) is None
+    assert healthy_since_s([], OPERATIONS, 100.0) is None
 
 
-def test_nothing_ever_failed() -> None:
-    assert works_since(both(99.0), OPERATIONS, 100.0) == 0.0
+def test_target_without_failures_is_healthy_since_the_start() -> None:
+    assert healthy_since_s(both(99.0), OPERATIONS, 100.0) == 0.0

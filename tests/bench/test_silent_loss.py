@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.orders import run_checks
-from chandlery.bench.clients.failover import ANSWER_TIMEOUT_S, MISSES
+from chandlery.bench.clients.failover import FAILED_CHECKS_MAX, HEALTH_CHECK_TIMEOUT_S
 from chandlery.bench.results.descriptor import PRIMARY
 from chandlery.bench.results.samples import NS_PER_S, Outcome, Record
 from chandlery.bench.running.session import (
@@ -22,7 +22,7 @@ from chandlery.bench.running.session import (
     steady_load,
 )
 from chandlery.bench.targets.launch import round_timer_s
-from chandlery.central_baseline.composition.detection import DEFAULT_DETECTION
+from chandlery.central_baseline.composition.detection import DEFAULT_DETECTION_TIMEOUTS
 
 pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.timeout(2_400)]
 
@@ -37,10 +37,10 @@ OBSERVED_S = 20.0
 """Seconds for which a component stays lost after buyers must have recovered."""
 SETTLE_S = 10.0
 DETECTION_S = {
-    PRIMARY: DEFAULT_DETECTION.lease_s,
-    "database": DEFAULT_DETECTION.silence_s,
-    "web": 2 * DEFAULT_DETECTION.balancer.patience_ms / 1000,
-    "balancer": MISSES * ANSWER_TIMEOUT_S,
+    PRIMARY: DEFAULT_DETECTION_TIMEOUTS.lease_s,
+    "database": DEFAULT_DETECTION_TIMEOUTS.silence_s,
+    "web": 2 * DEFAULT_DETECTION_TIMEOUTS.balancer.patience_ms / 1000,
+    "balancer": FAILED_CHECKS_MAX * HEALTH_CHECK_TIMEOUT_S,
 }
 
 
@@ -54,10 +54,10 @@ async def recovers_in_time(session: SteadySession, name: str, role: str) -> bool
     scenario = session.scenario
     detection_s = DETECTION_S.get(role) or round_timer_s(session.descriptor)
     limit_s = detection_s + scenario.patience_ms / 1000
-    lost_s, method = await session.begin(FAULT, name)
+    lost_s, method = await session.begin_fault(FAULT, name)
     await session.wait(limit_s + OBSERVED_S)
     ended = [(r.final_ns / NS_PER_S - lost_s, r) for r in session.records]
-    await session.end()
+    await session.end_fault()
     assert any(at_s > limit_s and r.operation == "place_order" for at_s, r in ended)
     slo_ms = scenario.objective.order_latency_ms
     last_s = max([0.0, *(at_s for at_s, r in ended if is_affected(r, slo_ms))])
@@ -74,7 +74,7 @@ def test_silent_loss_of_any_component_loses_no_order_and_ends_in_time(
             target, tmp_path, 2_000, 2.0, [FAULT], signed=50, scenario=SCENARIO
         )
         async with steady_load(plan, lambda _: None) as session:
-            late, primary = [], await session.holder(PRIMARY)
+            late, primary = [], await session.component_with_role(PRIMARY)
             parts = session.descriptor.components
             for part in sorted(parts, key=lambda part: part.name == primary):
                 # The audit waits for all replicas, so that losses never overlap.

@@ -11,7 +11,7 @@ import pytest
 
 from chandlery.bench.cli import configure_compare
 from chandlery.bench.errors import BenchError
-from chandlery.bench.targets.spec import across_sites, components_of, parse_target
+from chandlery.bench.targets.spec import components_of, parse_target, with_multi_region
 from chandlery.bench.workload.reading import (
     find_scenario,
     load_scenario,
@@ -21,10 +21,10 @@ from chandlery.bench.workload.scenario import Scenario, faults_for
 from chandlery.bench.workload.schedule import make_plan, shard_of
 from chandlery.bench.workload.sites import (
     Site,
-    by_distance,
     cities,
     city_tables,
-    placement,
+    place_on_sites,
+    sites_by_distance,
     sites_of,
 )
 from tests.bench.made_run import QUICK
@@ -39,11 +39,11 @@ def scenario_with(tables: str, name: str = "quick") -> Scenario:
 
 def stands(target: str, sites: tuple[Site, ...]) -> dict[str, str]:
     """Return the name of each component's site."""
-    found = placement(sites, components_of(parse_target(target))).site_of
+    found = place_on_sites(sites, components_of(parse_target(target))).site_of
     return {component: sites[site].name for component, site in found.items()}
 
 
-def test_every_two_shipped_cities_have_a_distance_that_is_the_same_both_ways() -> None:
+def test_round_trip_times_between_shipped_cities_are_symmetric() -> None:
     sites = sites_of(",".join(cities()))
     for here, one in enumerate(sites):
         assert one.round_trips_ms[here] == 0
@@ -52,18 +52,18 @@ def test_every_two_shipped_cities_have_a_distance_that_is_the_same_both_ways() -
             assert here == there or one.round_trips_ms[there] > 0
 
 
-def test_the_database_stands_nearest_to_all_and_its_copies_elsewhere() -> None:
+def test_primary_is_placed_centrally_and_standbys_at_other_sites() -> None:
     found = stands("replicated", sites_of(WORLD))
     assert found["db1"] == found["app1"] == found["balancer"] == "virginia"
     assert {found["db2"], found["db3"]} == {"frankfurt", "tokyo"}
 
 
-def test_with_two_places_no_standby_falls_together_with_the_primary() -> None:
+def test_with_two_sites_no_standby_shares_the_primarys_site() -> None:
     found = stands("replicated", sites_of("london,sydney"))
     assert found["db1"] not in (found["db2"], found["db3"])
 
 
-def test_validators_and_edges_are_spread() -> None:
+def test_validators_and_edge_servers_are_spread_over_sites() -> None:
     sites = sites_of(WORLD)
     assert len({*stands("validators-4", sites).values()}) == 4
     found = stands("cdn", sites)
@@ -71,7 +71,7 @@ def test_validators_and_edges_are_spread() -> None:
     assert edges | {found["balancer"]} == {site.name for site in sites}
 
 
-def test_a_scenario_may_place_components_itself_and_name_its_own_places() -> None:
+def test_scenario_can_define_custom_sites_and_place_components() -> None:
     tables = """
     [[site]]
     name = "cellar"
@@ -84,11 +84,11 @@ def test_a_scenario_may_place_components_itself_and_name_its_own_places() -> Non
     """
     sites = scenario_with(tables).sites
     assert sites[0].round_trips_ms == (0, 7)
-    assert [by_distance(sites, site)[0] for site in (0, 1)] == [0, 1]
+    assert [sites_by_distance(sites, site)[0] for site in (0, 1)] == [0, 1]
     found = stands("replicated", sites)
     assert (found["db1"], found["db2"], found["db3"]) == ("cellar", "attic", "cellar")
     assert found["app1"] == "attic"  # where most customers are
-    told = placement(sites, components_of(parse_target("replicated"))).why
+    told = place_on_sites(sites, components_of(parse_target("replicated"))).why
     assert "db2 in attic" in told
 
 
@@ -109,17 +109,17 @@ def test_a_scenario_may_place_components_itself_and_name_its_own_places() -> Non
         ),
     ],
 )
-def test_a_place_that_cannot_be_is_refused(tables: str, told: str) -> None:
+def test_invalid_site_definition_is_rejected(tables: str, told: str) -> None:
     with pytest.raises(BenchError, match=told):
         scenario_with(tables)
 
 
-def test_an_unknown_city_is_answered_with_the_nearest_word() -> None:
+def test_unknown_city_error_suggests_the_closest_name() -> None:
     with pytest.raises(BenchError, match="did you mean 'frankfurt'"):
         load_scenario(find_scenario("quick"), "frankfort,tokyo")
 
 
-def test_customers_come_by_the_share_of_their_place() -> None:
+def test_customers_arrive_in_proportion_to_their_sites_share() -> None:
     scenario = scenario_with(f"{city_tables('london')}share = 3{city_tables('tokyo')}")
     plan = make_plan(scenario, 1, 36)
     came = Counter(shard_of(visit.customer, 2) for visit in plan)
@@ -127,7 +127,7 @@ def test_customers_come_by_the_share_of_their_place() -> None:
 
 
 @pytest.mark.slow
-def test_in_a_day_people_come_by_their_own_clock() -> None:
+def test_daily_arrival_curve_follows_each_sites_time_zone() -> None:
     """Noon UTC is night in Sydney and lunchtime in London."""
     scenario = load_scenario(find_scenario("busy-day"), "london,sydney")
     day_s = scenario.arrivals[-1].at_s
@@ -140,7 +140,7 @@ def test_in_a_day_people_come_by_their_own_clock() -> None:
 
 
 @pytest.mark.slow
-def test_a_run_in_one_place_does_not_even_import_places() -> None:
+def test_single_site_run_does_not_import_the_sites_module() -> None:
     code = (
         "import sys\n"
         "from chandlery.bench import arena, compare, session, trial, campaign\n"
@@ -164,7 +164,7 @@ def test_a_run_in_one_place_does_not_even_import_places() -> None:
         (["--workers", "tcp://127.0.0.1:OWN"], "--workers cannot be used"),
     ],
 )
-def test_what_cannot_be_in_several_places_is_refused_before_the_run(
+def test_target_that_cannot_span_sites_is_rejected_before_the_run(
     words: list[str], told: str, tmp_path: Path
 ) -> None:
     parser = argparse.ArgumentParser()
@@ -179,7 +179,7 @@ def test_what_cannot_be_in_several_places_is_refused_before_the_run(
     assert not list(tmp_path.iterdir())
 
 
-def test_a_far_cluster_has_more_time_between_two_deaths_of_its_primary() -> None:
+def test_multi_site_run_leaves_more_time_between_primary_failures() -> None:
     """Otherwise the second failure would hit during an election, with two databases
     down.
     """
@@ -201,11 +201,15 @@ def test_no_site_holds_a_whole_role_of_the_multi_region_shop() -> None:
     assert len({found[name] for name in ("db1", "db2", "db3")}) == 3
 
 
-def test_two_sites_are_said_to_be_too_few_for_a_quorum() -> None:
+def test_placement_warns_that_two_sites_cannot_keep_a_quorum() -> None:
     roles = components_of(parse_target("multi-region"))
-    assert "needs a third" in placement(sites_of("london,sydney"), roles).why
+    assert "needs a third" in place_on_sites(sites_of("london,sydney"), roles).why
 
 
 def test_with_sites_the_redundant_shop_spreads_over_regions() -> None:
     named = ("single", "redundant", "redundant-detect-20s", "multi-region")
-    assert across_sites(named) == ("single", "multi-region", "multi-region-detect-20s")
+    assert with_multi_region(named) == (
+        "single",
+        "multi-region",
+        "multi-region-detect-20s",
+    )

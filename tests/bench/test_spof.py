@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.spof import Impact, Matrix
+from chandlery.bench.analysis.spof import Impact, SpofMatrix
 from chandlery.bench.cli import configure_spof
-from chandlery.bench.commands.spof import Shown, SpofPlan, new_losses, run_matrix
+from chandlery.bench.commands.spof import SpofPlan, StageResults, new_losses, run_matrix
 from chandlery.bench.errors import BenchError
-from chandlery.bench.faults.cgroups import no_cgroups
+from chandlery.bench.faults.cgroups import why_no_cgroups
 from chandlery.bench.progress import Terminal
-from chandlery.bench.results.samples import Audit, OrderFact, Record
+from chandlery.bench.results.samples import Audit, Record, StoredOrder
 from chandlery.bench.running.session import run_loop
 from tests.bench.made_run import attempted
 from tests.common.wording import mentions
@@ -22,8 +22,8 @@ from tests.common.wording import mentions
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("chandlery.bench.commands.spof.QUIET_S", 1.0)
-    monkeypatch.setattr("chandlery.bench.commands.spof.BETWEEN_S", 0.2)
+    monkeypatch.setattr("chandlery.bench.commands.spof.BASELINE_S", 1.0)
+    monkeypatch.setattr("chandlery.bench.commands.spof.PAUSE_BETWEEN_FAULTS_S", 0.2)
     monkeypatch.setattr("chandlery.bench.running.session.STEADY_S", 0.5)
 
 
@@ -37,7 +37,7 @@ def test_the_only_server_is_a_single_point_of_failure(tmp_path: Path) -> None:
         sessions_per_s=24.0,  # Every operation then runs during each fault.
     )
     matrix = run_loop(run_matrix(plan, Terminal()))
-    assert isinstance(matrix, Matrix)
+    assert isinstance(matrix, SpofMatrix)
     assert matrix.missing is None
     killed, cut, delayed = matrix.cells
     assert killed.method == "supervisor"
@@ -49,7 +49,7 @@ def test_the_only_server_is_a_single_point_of_failure(tmp_path: Path) -> None:
     assert killed.lost == killed.duplicated == ()
     assert killed.well_again_s is not None
     assert matrix.single_points == ["server"]
-    if no_cgroups() is None:
+    if why_no_cgroups() is None:
         assert cut.method == "kernel"
         assert cut.operations["browse"].word is Impact.STOPS
         assert cut.operations["browse"].ok == 0
@@ -61,10 +61,12 @@ def test_the_only_server_is_a_single_point_of_failure(tmp_path: Path) -> None:
     assert (tmp_path / "stage-1" / "history.jsonl").stat().st_size > 0
 
 
-def test_a_target_that_does_not_start_is_a_matrix_that_says_why(tmp_path: Path) -> None:
+def test_matrix_gives_the_reason_when_a_target_cannot_be_measured(
+    tmp_path: Path,
+) -> None:
     plan = SpofPlan("synthetic", tmp_path, ("kill",), components=("nobody",))
     matrix = run_loop(run_matrix(plan, Terminal()))
-    assert isinstance(matrix, Matrix)
+    assert isinstance(matrix, SpofMatrix)
     assert matrix.cells == ()
     assert mentions(matrix.missing, "synthetic", "'nobody'", "['server']")
 
@@ -74,14 +76,14 @@ def acknowledged(reference: str) -> Record:
     return attempted("place_order", 0.0, 1e-9, **told)
 
 
-def there(reference: str, amount: int = 5) -> OrderFact:
-    return OrderFact("1", reference, 0, "paid", amount, 1)
+def there(reference: str, amount: int = 5) -> StoredOrder:
+    return StoredOrder("1", reference, 0, "paid", amount, 1)
 
 
 class Books:
     """A fake target that returns the given audits in turn, repeating the last."""
 
-    def __init__(self, told: Sequence[str], *audits: Sequence[OrderFact]) -> None:
+    def __init__(self, told: Sequence[str], *audits: Sequence[StoredOrder]) -> None:
         self.records = [acknowledged(reference) for reference in told]
         self._audits = [tuple(audit) for audit in audits]
         self.looks = 0
@@ -95,21 +97,21 @@ class Books:
         """Return immediately."""
 
 
-async def test_an_order_that_a_later_look_finds_was_late_and_not_lost() -> None:
+async def test_order_found_by_a_later_audit_is_not_lost() -> None:
     books = Books("ab", [there("a")], [there("a"), there("b")])
-    assert await new_losses(books, Shown()) == ((), ())
+    assert await new_losses(books, StageResults()) == ((), ())
     assert books.looks == 2
 
 
 async def test_an_order_that_never_appears_is_lost_once() -> None:
-    books, shown = Books("ab", [there("a")]), Shown()
+    books, shown = Books("ab", [there("a")]), StageResults()
     assert await new_losses(books, shown) == (("b",), ())
     assert await new_losses(books, shown) == ((), ())
 
 
-async def test_another_amount_counts_as_lost_and_two_orders_as_two() -> None:
+async def test_altered_order_counts_as_lost_and_repeated_order_as_duplicated() -> None:
     books = Books("ab", [there("a", 4), there("b"), there("b")])
-    assert await new_losses(books, Shown()) == (("a",), ("b",))
+    assert await new_losses(books, StageResults()) == (("a",), ("b",))
 
 
 # Invalid matrix options are rejected before anything starts.
@@ -125,7 +127,7 @@ async def test_another_amount_counts_as_lost_and_two_orders_as_two() -> None:
         ("chain=http://a:1", "runs elsewhere"),
     ],
 )
-def test_names_and_numbers_that_mean_nothing_are_refused(words: str, told: str) -> None:
+def test_spof_rejects_unknown_names_and_invalid_numbers(words: str, told: str) -> None:
     parser = argparse.ArgumentParser()
     configure_spof(parser)
     arguments = parser.parse_args(words.split())

@@ -18,8 +18,8 @@ from chandlery.bench.clients.nodes import RpcRefusal
 from chandlery.bench.clients.wallets import Account, Fees
 from chandlery.bench.commands.sustained import resources, shop_address, steady
 from chandlery.bench.commands.sustained.overload import (
-    Crowd,
     Customer,
+    CustomerPool,
     CustomerSender,
     Load,
     Terms,
@@ -27,19 +27,19 @@ from chandlery.bench.commands.sustained.overload import (
     verdict,
 )
 from chandlery.bench.commands.sustained.resources import (
-    Reading,
-    Spent,
-    profile_of,
-    threads_of,
+    CounterSnapshot,
+    ThreadUsage,
+    per_order_profile,
+    thread_usage,
 )
 from chandlery.bench.commands.sustained.sending import (
-    Plan,
+    MeasurementPlan,
     Progress,
-    paced,
-    request_of,
+    order_batch,
+    send_at_rate,
     sign_order,
 )
-from chandlery.bench.commands.sustained.steady import Line, measure
+from chandlery.bench.commands.sustained.steady import ResendQueue, measure_constant_rate
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import read_json
 from chandlery.bench.targets.remote import make_launcher
@@ -69,15 +69,17 @@ class Pool:
         return answers
 
 
-def attempt(pool: Pool, orders: int = 40, seconds: float = 0.2) -> tuple[Load, Crowd]:
+def attempt(
+    pool: Pool, orders: int = 40, seconds: float = 0.2
+) -> tuple[Load, CustomerPool]:
     customers = [Customer(Account(bytes([n]) * 32)) for n in range(1, 5)]
-    crowd = Crowd(customers, 2)
+    crowd = CustomerPool(customers, 2)
     terms = Terms(Fees(7, 10, 1), SHOP, 5)
-    crowd.sign(terms, orders)
-    plan = Plan(Path("unused"), SHOP, 100.0, seconds, 2)
+    crowd.presign_orders(terms, orders)
+    plan = MeasurementPlan(Path("unused"), SHOP, 100.0, seconds, 2)
     load = Load(plan.rate, Progress())
     sender = CustomerSender(pool, crowd, terms, load, plan.batch)  # type: ignore[arg-type]
-    asyncio.run(paced(plan, load.rate, pool, sender.send))  # type: ignore[arg-type]
+    asyncio.run(send_at_rate(plan, load.rate, pool, sender.send))  # type: ignore[arg-type]
     return load, crowd
 
 
@@ -103,7 +105,7 @@ def test_a_refused_order_is_offered_again_before_the_next_one():
         assert nonces == list(range(10 - len(nonces), 10))
 
 
-def test_an_order_that_a_node_holds_already_was_accepted():
+def test_order_already_known_to_the_node_counts_as_accepted():
     load, _ = attempt(Pool([KNOWN, KNOWN]))
     assert not load.refused
     assert len(load.accepted) == load.attempts
@@ -118,9 +120,9 @@ def test_a_customer_whose_orders_run_out_signs_the_next():
 
 
 @pytest.mark.parametrize(("count", "sizes"), [(50, [50]), (1_001, [1_000, 1])])
-def test_a_batch_is_one_request_as_far_as_nodes_take_it(count, sizes):
+def test_order_batch_is_split_only_at_the_node_batch_limit(count, sizes):
     order = sign_order(Account(bytes([1]) * 32), Fees(7, 10, 1), 0, SHOP, 5)
-    assert [len(body) for body in request_of([order] * count).bodies] == sizes
+    assert [len(body) for body in order_batch([order] * count).bodies] == sizes
 
 
 def load_of(rate: float, finals: int, accepted: int, progress: Progress) -> Load:
@@ -134,7 +136,7 @@ def load_of(rate: float, finals: int, accepted: int, progress: Progress) -> Load
     return load
 
 
-def test_it_holds_while_four_fifths_remain_and_nothing_accepted_is_lost():
+def test_overload_test_passes_at_80_percent_throughput_without_loss():
     progress = Progress()
     best = load_of(100, 800, 800, progress)
     over = load_of(300, 640, 640, progress)
@@ -150,7 +152,9 @@ def test_it_holds_while_four_fifths_remain_and_nothing_accepted_is_lost():
     [(630, 630, "full"), (800, 801, "full"), (800, 800, "")],
     ids=["less than four fifths", "one accepted is lost", "a refusal without a word"],
 )
-def test_else_it_does_not(finals: int, accepted: int, reason: str):
+def test_overload_test_fails_on_low_throughput_or_lost_orders(
+    finals: int, accepted: int, reason: str
+):
     progress = Progress()
     best = load_of(100, 800, 800, progress)
     over = load_of(300, finals, accepted, progress)
@@ -171,7 +175,7 @@ def test_an_address_is_read_with_and_without_its_0x(typed: str) -> None:
 
 
 @pytest.mark.parametrize("typed", ["ADDRESS", "0x12", "", "0x" + "11" * 32])
-def test_what_is_no_address_names_the_option_and_who_prints_one(typed: str) -> None:
+def test_invalid_shop_address_error_names_the_option_and_a_command(typed: str) -> None:
     with pytest.raises(BenchError, match=r"--shop: an address .* `chandlery shop"):
         shop_address(typed)
 
@@ -191,25 +195,25 @@ def put_thread(proc: Path, tid: int, name: str, cpu_ns: int, rest: str) -> None:
     (folder / "stat").write_text(text)
 
 
-def test_threads_are_told_by_their_names_and_the_first_is_the_loop(tmp_path: Path):
+def test_thread_usage_is_grouped_by_name_with_main_thread_as_loop(tmp_path: Path):
     put_thread(tmp_path, 42, "python) S 9", 3_000_000_000, "11 100")
     put_thread(tmp_path, 43, "reader", 500_000_000, "2 10")
     put_thread(tmp_path, 44, "reader", 250_000_000, "3 5")
     (tmp_path / "42" / "task" / "45").mkdir()  # This thread exited between two reads.
-    found = threads_of(42, tmp_path)
+    found = thread_usage(42, tmp_path)
     assert found == {
-        "loop": Spent(3.0, 1.0, 11),
-        "reader": Spent(0.75, pytest.approx(0.15), 5),
+        "loop": ThreadUsage(3.0, 1.0, 11),
+        "reader": ThreadUsage(0.75, pytest.approx(0.15), 5),
     }
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="threads are read from /proc")
-def test_threads_of_this_process_are_found():
-    before = threads_of(os.getpid())
+def test_thread_usage_of_the_current_process_is_positive():
+    before = thread_usage(os.getpid())
     with mmap.mmap(-1, 4 << 20) as fresh:
         for _ in range(20):
             fresh[:] = b"x" * len(fresh)
-    after = threads_of(os.getpid())
+    after = thread_usage(os.getpid())
     main = threading.current_thread() is threading.main_thread()
     name = "loop" if main else Path(f"/proc/self/task/{_own()}/comm").read_text()
     spent = after[name.strip()] - before[name.strip()]
@@ -221,21 +225,27 @@ def _own() -> int:
     return threading.get_native_id()
 
 
-def test_a_profile_is_per_order_and_leaves_out_who_was_started_anew():
-    before = Reading(
-        {},
-        {"node1": {"loop": Spent(1.0, 0.5, 100)}, "node2": {"loop": Spent(9.0)}},
-        {"node1": {"execute": 2.0}, "node2": {"execute": 7.0}},
-    )
-    after = Reading(
+def test_profile_is_per_order_and_omits_restarted_components():
+    before = CounterSnapshot(
         {},
         {
-            "node1": {"loop": Spent(1.5, 0.75, 300), "disk": Spent(1.0, 0.0, 0)},
-            "node2": {"loop": Spent(0.1)},
+            "node1": {"loop": ThreadUsage(1.0, 0.5, 100)},
+            "node2": {"loop": ThreadUsage(9.0)},
+        },
+        {"node1": {"execute": 2.0}, "node2": {"execute": 7.0}},
+    )
+    after = CounterSnapshot(
+        {},
+        {
+            "node1": {
+                "loop": ThreadUsage(1.5, 0.75, 300),
+                "disk": ThreadUsage(1.0, 0.0, 0),
+            },
+            "node2": {"loop": ThreadUsage(0.1)},
         },
         {"node1": {"execute": 2.3, "roots": 0.1}, "node2": {"execute": 0.1}},
     )
-    assert profile_of(before, after, 1_000) == {
+    assert per_order_profile(before, after, 1_000) == {
         "threads_per_order": {
             "node1": {
                 "disk": {"us": 1000.0, "kernel_us": 0.0, "faults": 0.0},
@@ -249,46 +259,46 @@ def test_a_profile_is_per_order_and_leaves_out_who_was_started_anew():
 # The CPU calibration times `ecrecover` and returns a positive number.
 
 
-def test_it_is_positive() -> None:
-    assert resources.recovery_us() > 0
+def test_measured_ecrecover_time_is_positive() -> None:
+    assert resources.measure_ecrecover_us() > 0
 
 
-def test_what_it_times_are_recoveries(monkeypatch) -> None:
+def test_ecrecover_benchmark_recovers_the_same_key_each_time(monkeypatch) -> None:
     found = []
     recover = resources.recover
     monkeypatch.setattr(
         resources, "recover", lambda *signed: found.append(recover(*signed))
     )
-    resources.recovery_us()
-    assert len(found) == resources.RECOVERIES
+    resources.measure_ecrecover_us()
+    assert len(found) == resources.ECRECOVER_SAMPLES
     assert len(set(found)) == 1
 
 
-def test_what_waits_behind_a_refused_order_is_told_apart_from_what_is_lost() -> None:
+def test_orders_blocked_by_a_nonce_gap_are_counted_separately() -> None:
     progress = Progress()
-    one, other = (Account.derived("seed", number) for number in range(2))
+    one, other = (Account.from_seed("seed", number) for number in range(2))
     answers = {3: "0x1", 2: FULL, 0: "0x1", 4: FULL, 5: "0x1", 1: "0x1"}
     for account, told in ((one, answers), (other, {7: "0x1"})):
         for nonce, answer in told.items():
             order = sign_order(account, Fees(1, 100, 1), nonce, SHOP, 1)
             progress.sent[order.digest] = 0.0
-            progress.note(order, answer)
-    assert (progress.not_final, progress.behind_a_refusal) == (5, 2)
+            progress.record_response(order, answer)
+    assert (progress.pending_count, progress.blocked_by_nonce_gap) == (5, 2)
 
 
 async def through_a_line(pool: Pool, at_once: int) -> tuple[list[int], Progress]:
     """Send four batches of two orders, `at_once` of them before the first response.
     Return the submitted nonces and the progress.
     """
-    account, progress = Account.derived("seed", 0), Progress()
+    account, progress = Account.from_seed("seed", 0), Progress()
     orders = [sign_order(account, Fees(1, 100, 1), n, SHOP, 1) for n in range(8)]
-    line = Line(pool, 0, 2, progress)  # type: ignore[arg-type]
+    line = ResendQueue(pool, 0, 2, progress)  # type: ignore[arg-type]
     async with asyncio.TaskGroup() as group:
         for number in range(4):
             if number == at_once:
                 await asyncio.sleep(0)
                 await asyncio.sleep(0)
-            group.create_task(line.offer(orders[2 * number : 2 * number + 2]))
+            group.create_task(line.submit(orders[2 * number : 2 * number + 2]))
     nonces = {order.raw: order.nonce for order in orders}
     return [nonces[raw] for raw in pool.offered], progress
 
@@ -296,23 +306,25 @@ async def through_a_line(pool: Pool, at_once: int) -> tuple[list[int], Progress]
 @pytest.mark.parametrize(
     "reason", [Refusal.POOL_FULL, Refusal.SENDER_LIMIT, Refusal.GAP_LIMIT]
 )
-async def test_what_found_no_room_is_sent_again_before_later_orders(reason) -> None:
+async def test_orders_refused_by_a_full_pool_are_resent_before_later_ones(
+    reason,
+) -> None:
     refusal = RpcRefusal({"message": f"{reason}: numbers"})
     pool = Pool(["0x1", refusal, refusal, refusal, refusal, "0x1"])
     offered, progress = await through_a_line(pool, at_once=2)
     assert offered == [0, 1, 2, 3, 1, 2, 1, 3, 4, 5, 6, 7]
     assert sorted(order.nonce for order in progress.accepted) == list(range(8))
-    assert (len(progress.put_off), progress.refused) == (3, [])
+    assert (len(progress.deferred), progress.refused) == (3, [])
 
 
-async def test_what_can_never_be_taken_is_sent_once() -> None:
+async def test_permanently_refused_order_is_not_resent() -> None:
     poor = RpcRefusal({"message": str(Refusal.INSUFFICIENT_FUNDS)})
     offered, progress = await through_a_line(Pool([poor] * 3), at_once=1)
     assert offered == list(range(8))
-    assert (progress.put_off, len(progress.refused)) == ({}, 3)
+    assert (progress.deferred, len(progress.refused)) == ({}, 3)
 
 
-async def test_a_node_that_never_has_room_is_given_up(monkeypatch) -> None:
+async def test_resending_stops_if_the_pool_stays_full(monkeypatch) -> None:
     monkeypatch.setattr(steady, "FINAL_TIMEOUT_S", 0)
     offered, progress = await through_a_line(Pool([FULL] * 100), at_once=1)
     assert offered == [0, 1, *range(8)]
@@ -329,13 +341,15 @@ async def figures(logs: Path) -> Figures:
     launcher = make_launcher(parse_target("validators-1"), logs)
     try:
         running = await launcher.start()
-        nobody = Plan(running.folder, "0x" + "11" * 20, 20.0, 2.0, 5)
+        nobody = MeasurementPlan(running.folder, "0x" + "11" * 20, 20.0, 2.0, 5)
         with pytest.raises(BenchError, match="no shop answers"):
-            await measure(nobody)
+            await measure_constant_rate(nobody)
         shop = str(read_json(running.folder / "shop.json")["address"])
-        plan = Plan(running.folder, shop, 20.0, 2.0, 5, profile=True)
-        found = await measure(plan)
-        return found, await compare(Plan(running.folder, shop, 20.0, 2.0, 5), 2.0)
+        plan = MeasurementPlan(running.folder, shop, 20.0, 2.0, 5, profile=True)
+        found = await measure_constant_rate(plan)
+        return found, await compare(
+            MeasurementPlan(running.folder, shop, 20.0, 2.0, 5), 2.0
+        )
     finally:
         await launcher.stop()
 
@@ -345,7 +359,7 @@ def network(tmp_path_factory: pytest.TempPathFactory) -> Figures:
     return asyncio.run(figures(tmp_path_factory.mktemp("logs")))
 
 
-def test_what_is_offered_becomes_final_and_its_cost_is_told(network: Figures):
+def test_offered_orders_are_finalized_and_their_cpu_cost_is_reported(network: Figures):
     found, _ = network
     assert (found["orders"], found["refused"], found["not_final"]) == (40, 0, 0)
     assert found["sent_again"] == {}
@@ -359,7 +373,7 @@ def test_what_is_offered_becomes_final_and_its_cost_is_told(network: Figures):
     assert not phases or phases["execute"] > 0
 
 
-def test_two_loads_are_compared_and_nothing_accepted_is_lost(network: Figures):
+def test_overload_test_compares_two_rates_and_loses_no_accepted_order(network: Figures):
     _, found = network
     assert found["accepted_but_not_final"] == found["reverted"] == 0
     assert 0 < found["best"]["accepted"] <= 40
@@ -367,6 +381,8 @@ def test_two_loads_are_compared_and_nothing_accepted_is_lost(network: Figures):
     assert found["overload"]["accepted"] > 0
 
 
-def test_a_folder_without_a_network_is_named(tmp_path: Path):
+def test_folder_without_a_network_raises_an_error_with_a_hint(tmp_path: Path):
     with pytest.raises(BenchError, match="chandlery network up"):
-        asyncio.run(measure(Plan(tmp_path, "0x00", 1.0, 1.0, 1)))
+        asyncio.run(
+            measure_constant_rate(MeasurementPlan(tmp_path, "0x00", 1.0, 1.0, 1))
+        )

@@ -9,14 +9,14 @@ from typing import Any, cast
 import pytest
 
 from chandlery.bench.analysis.orders import check_orders
-from chandlery.bench.clients.interface import Answer, Operation
-from chandlery.bench.faults.cgroups import no_cgroups
-from chandlery.bench.faults.devices import no_clocks
+from chandlery.bench.clients.interface import AttemptResult, Operation
+from chandlery.bench.faults.cgroups import why_no_cgroups
+from chandlery.bench.faults.devices import why_no_clock_shift
 from chandlery.bench.results.history import read_audit, read_history
 from chandlery.bench.results.samples import Outcome, read_lines
 from chandlery.bench.running import trial as module
 from chandlery.bench.running.session import run_loop
-from chandlery.bench.running.trial import TrialPlan, run_trial, shelf_cpu_ms
+from chandlery.bench.running.trial import TrialPlan, measure_read_cpu_ms, run_trial
 from chandlery.bench.targets.remote import make_launcher
 from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.workload.reading import parse_scenario
@@ -80,8 +80,8 @@ async def trial(
         await launcher.stop()
 
 
-@pytest.mark.skipif(no_cgroups() is not None, reason=f"{no_cgroups()}")
-def test_a_cut_is_begun_felt_and_healed(tmp_path: Path) -> None:
+@pytest.mark.skipif(why_no_cgroups() is not None, reason=f"{why_no_cgroups()}")
+def test_partition_is_injected_affects_requests_and_is_healed(tmp_path: Path) -> None:
     run_loop(trial(tmp_path, SHORT, "partition", with_cgroups=True))
     events = read_lines(tmp_path / "events.jsonl")
     assert [line["event"] for line in events] == ["asked", "done", "running"]
@@ -99,21 +99,21 @@ def test_a_cut_is_begun_felt_and_healed(tmp_path: Path) -> None:
     assert any(a.sent_ns > healed_ns and a.outcome == "ok" for a in attempts)
 
 
-def test_what_cannot_be_made_is_said_not_to_be_run(tmp_path: Path) -> None:
+def test_unsupported_fault_is_recorded_as_not_run(tmp_path: Path) -> None:
     kinds = ("partition", "delay", "disk-full", "clock-offset")
     run_loop(trial(tmp_path, SHORTER, *kinds))
     events: dict[str, list[dict[str, Any]]] = {}
     for line in read_lines(tmp_path / "events.jsonl"):
         events.setdefault(line["fault"], []).append(line)
     for kind, why in (
-        ("partition", no_cgroups() or "without cgroups"),
-        ("delay", no_cgroups() or "without cgroups"),
+        ("partition", why_no_cgroups() or "without cgroups"),
+        ("delay", why_no_cgroups() or "without cgroups"),
         ("disk-full", "only validators"),
     ):
         assert [line["event"] for line in events[kind]] == ["asked", "not_run"]
         assert why in events[kind][1]["reason"]
     clock = [line["event"] for line in events["clock-offset"]]
-    has_clocks = no_clocks() is None
+    has_clocks = why_no_clock_shift() is None
     assert clock == ["asked", *(["done", "running"] if has_clocks else ["not_run"])]
     attempts = [
         attempt.outcome
@@ -129,7 +129,9 @@ def events_of(folder: Path) -> list[tuple[str, str]]:
     return [(line["fault"], line["event"]) for line in lines]
 
 
-def test_the_dead_stay_dead_until_the_last_shopper_has_left(tmp_path: Path) -> None:
+def test_killed_component_stays_down_until_the_last_session_ends(
+    tmp_path: Path,
+) -> None:
     run_loop(trial(tmp_path, HASTY, "kill", text=FOREVER))
     names = ["asked", "done", "dead", "mended"]
     assert events_of(tmp_path) == [("kill", name) for name in names]
@@ -146,7 +148,7 @@ def test_the_dead_stay_dead_until_the_last_shopper_has_left(tmp_path: Path) -> N
     assert check_orders(records, audit.orders).passes
 
 
-def test_a_crashed_process_is_started_again_by_its_machine(tmp_path: Path) -> None:
+def test_crashed_process_is_restarted_automatically(tmp_path: Path) -> None:
     run_loop(trial(tmp_path, PATIENT, "crash", text=FOREVER))
     assert events_of(tmp_path) == [("crash", "asked"), ("crash", "done")]
     last = max(read_history(tmp_path / "history.jsonl"), key=lambda r: r.final_ns)
@@ -164,17 +166,17 @@ class Shop:
         self.outcome = Outcome.OK
         monkeypatch.setattr(module, "monotonic", lambda: self.now_s)
         monkeypatch.setattr(module.asyncio, "sleep", self.rest)
-        monkeypatch.setattr(module, "LOOKERS", 1)
+        monkeypatch.setattr(module, "CONCURRENT_READERS", 1)
 
     async def rest(self, seconds: float) -> None:
         """Advance the clock, while empty blocks use a tenth of a core."""
         self.now_s += seconds
         self.used_s += 0.1 * seconds
 
-    async def perform(self, _: Operation) -> Answer:
+    async def perform(self, _: Operation) -> AttemptResult:
         await self.rest(0.01)
         self.used_s += 0.002
-        return Answer(self.outcome)
+        return AttemptResult(self.outcome)
 
     async def components(self) -> list[Any]:
         return [SimpleNamespace(cpu_seconds=self.used_s / 2)] * 2
@@ -186,15 +188,17 @@ def plan_of(*steps: str) -> list[Session]:
 
 
 async def cost(shop: Shop, plan: list[Session]) -> float | None:
-    return await shelf_cpu_ms(cast("Any", shop), cast("Any", shop), plan)
+    return await measure_read_cpu_ms(cast("Any", shop), cast("Any", shop), plan)
 
 
-async def test_only_the_looks_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_read_cpu_measurement_counts_only_catalogue_reads(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     shop = Shop(monkeypatch)
     assert await cost(shop, plan_of("place_order", "browse")) == pytest.approx(2.0)
 
 
-async def test_without_a_look_that_succeeds_nothing_is_said(
+async def test_read_cpu_is_none_without_a_successful_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     shop = Shop(monkeypatch)

@@ -11,9 +11,9 @@ from typing import Any
 
 import aiohttp
 
-from chandlery.central_baseline.config import Layout
+from chandlery.central_baseline.config import DirectoryLayout
 from chandlery.common.ports import LOOPBACK, free_ports
-from chandlery.common.processes.control import ask
+from chandlery.common.processes.control import request_once
 
 DESIGN = {"shape": 0, "size": 0, "scent": 0}
 ANSWER_TIMEOUT_S = 30
@@ -40,8 +40,8 @@ class UpRung:
     folder: Path
 
     @property
-    def layout(self) -> Layout:
-        return Layout(self.folder)
+    def layout(self) -> DirectoryLayout:
+        return DirectoryLayout(self.folder)
 
     @property
     def descriptor(self) -> dict[str, Any]:
@@ -58,7 +58,7 @@ class UpRung:
         return str(self.descriptor["endpoints"][0]["url"])
 
     async def control(self, op: str, **fields: Any) -> Any:
-        return await ask(Path(self.descriptor["control"]), op, **fields)
+        return await request_once(Path(self.descriptor["control"]), op, **fields)
 
     async def component(self, name: str) -> dict[str, Any]:
         listing = await self.control("list")

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from chandlery.central_baseline import daemon
-from chandlery.central_baseline.config import Layout, Settings
-from chandlery.common.processes.supervisor import leftovers
+from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
+from chandlery.common.processes.supervisor import find_leftover_pids
 from tests.central_baseline.client import Client, UpRung, client_of
 
 UP_TIMEOUT_S = 90
@@ -15,7 +15,7 @@ UP_TIMEOUT_S = 90
 
 def up(folder: Path, rung: str, servers: int | None = None) -> UpRung:
     """Start a topology in the directory."""
-    daemon.up(Settings(rung, folder, servers=servers), UP_TIMEOUT_S)
+    daemon.start_daemon(DeploymentSettings(rung, folder, servers=servers), UP_TIMEOUT_S)
     return UpRung(rung, folder)
 
 
@@ -26,7 +26,7 @@ def database_rung(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpRung]:
     """
     folder = tmp_path_factory.mktemp("database")
     yield up(folder, "database")
-    daemon.down(folder)
+    daemon.stop_deployment(folder)
 
 
 @pytest.fixture(scope="package")
@@ -36,9 +36,9 @@ def whole_rung(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpRung]:
     """
     folder = tmp_path_factory.mktemp("cdn")
     yield up(folder, "cdn")
-    daemon.down(folder)
-    assert leftovers(folder) == []
-    assert not Layout(folder).control.exists()
+    daemon.stop_deployment(folder)
+    assert find_leftover_pids(folder) == []
+    assert not DirectoryLayout(folder).control_socket.exists()
 
 
 @pytest.fixture

@@ -27,7 +27,7 @@ async def hits(client: Client) -> list[float]:
     return found
 
 
-async def test_every_app_server_finds_the_catalogue_in_the_cache(
+async def test_every_app_server_gets_catalogue_cache_hits(
     client: Client,
 ) -> None:
     """Each hit replaces one query. shop/test_cache.py counts them exactly."""

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 import psutil
 import pytest
 
-from chandlery.central_baseline.operations import rung_status
+from chandlery.central_baseline.operations import deployment_status
 from chandlery.common.dns import resolve
 from chandlery.common.processes.control import call_control
 from tests.browser import (
@@ -40,7 +40,7 @@ async def client(rung: UpRung) -> AsyncIterator[Client]:
         yield found
 
 
-def test_only_the_files_for_it_hold_a_secret(rung: UpRung) -> None:
+def test_secrets_appear_only_in_their_designated_files(rung: UpRung) -> None:
     secrets = json.loads((rung.layout.folder / "secrets.json").read_text()).values()
     parts = parts_of(secrets, step=1_000)
     # Skip PostgreSQL's data files, which are large and hold only password verifiers.
@@ -80,12 +80,14 @@ async def from_edge(client: Client, region: str, path: str) -> Answer:
     return await client.ask("GET", f"http://{host}:{port}{path}")
 
 
-async def test_every_region_is_sent_to_its_edge(rung: UpRung) -> None:
+async def test_dns_resolves_each_region_to_its_own_edge(rung: UpRung) -> None:
     for number, region in enumerate(REGIONS, start=1):
         await until_host(rung, region, f"127.0.1.{number}")
 
 
-async def test_an_edge_keeps_static_files_and_nothing_else(client: Client) -> None:
+async def test_edge_caches_only_static_files_and_hides_admin_routes(
+    client: Client,
+) -> None:
     first = await from_edge(client, "eu", "/static/shop.css")
     again = await from_edge(client, "eu", "/static/shop.css")
     assert (first.status, again.status) == (200, 200)
@@ -98,7 +100,9 @@ async def test_an_edge_keeps_static_files_and_nothing_else(client: Client) -> No
     assert (await from_edge(client, "eu", "/metrics")).status == 404
 
 
-async def test_a_dead_edge_is_left_for_the_next_nearest(client: Client) -> None:
+async def test_dns_fails_over_from_a_dead_edge_to_the_next_nearest(
+    client: Client,
+) -> None:
     await client.rung.control("kill", component="edge-ap", restart_after_s=-1)
     await until_host(client.rung, "ap", "127.0.1.2")
     assert (await from_edge(client, "ap", "/")).status == 200
@@ -106,7 +110,7 @@ async def test_a_dead_edge_is_left_for_the_next_nearest(client: Client) -> None:
     await until_host(client.rung, "ap", "127.0.1.3")
 
 
-async def test_one_of_two_name_servers_is_enough(client: Client) -> None:
+async def test_dns_resolves_with_one_of_two_name_servers_down(client: Client) -> None:
     await client.rung.control("kill", component="dns1", restart_after_s=-1)
     killed = name_servers(client.rung)[:1]
     assert await resolve(client.rung.admin["dns"]["name"], killed) is None
@@ -114,17 +118,17 @@ async def test_one_of_two_name_servers_is_enough(client: Client) -> None:
     await client.rung.control("restart", component="dns1")
 
 
-async def test_without_its_origin_an_edge_still_shows_what_it_has(
+async def test_edge_serves_cached_files_while_the_origin_is_down(
     client: Client,
 ) -> None:
-    while (await asyncio.to_thread(rung_status, client.rung.folder))["meaning"]:
+    while (await asyncio.to_thread(deployment_status, client.rung.folder))["meaning"]:
         pass  # The standbys are reported a while after the shop opens.
     kept = await from_edge(client, "us", "/static/candle.svg")
     await client.rung.control("kill", component="balancer", restart_after_s=-1)
     shown = await from_edge(client, "us", "/static/candle.svg")
     assert (shown.status, shown.body) == (200, kept.body)
     assert (await from_edge(client, "us", "/api/catalogue")).status == 502
-    said = await asyncio.to_thread(rung_status, client.rung.folder)
+    said = await asyncio.to_thread(deployment_status, client.rung.folder)
     (meaning,) = said["meaning"]
     assert mentions(meaning, "static files", "balancer")
     assert {said["primary"], *said["copies"]} == {"db1", "db2", "db3"}
@@ -132,7 +136,7 @@ async def test_without_its_origin_an_edge_still_shows_what_it_has(
     assert (await from_edge(client, "us", "/api/catalogue")).status == 200
 
 
-async def test_the_cache_saves_most_selects_of_browsing(client: Client) -> None:
+async def test_cache_avoids_most_catalogue_queries(client: Client) -> None:
     async def queries_for(reads: int) -> float:
         before = await misses(client)
         for _ in range(reads):
@@ -153,7 +157,9 @@ async def misses(client: Client) -> float:
     return total
 
 
-async def test_a_dead_cache_is_not_noticed(client: Client) -> None:
+async def test_reads_and_purchases_succeed_while_the_cache_is_down(
+    client: Client,
+) -> None:
     await client.rung.control("kill", component="cache", restart_after_s=-1)
     for _ in range(10):
         assert (await client.ask("GET", "/api/catalogue")).status == 200
@@ -162,7 +168,7 @@ async def test_a_dead_cache_is_not_noticed(client: Client) -> None:
     await client.rung.control("restart", component="cache")
 
 
-async def test_a_changed_price_is_seen_at_once_by_who_changed_it(
+async def test_price_change_becomes_visible_through_the_cache(
     client: Client,
 ) -> None:
     owner = (await client.provision(roles=["owner"]))[0]
@@ -176,7 +182,7 @@ async def test_a_changed_price_is_seen_at_once_by_who_changed_it(
             price = await client.price(design)
 
 
-async def test_pages_of_its_edges_may_use_the_shop_and_no_others(
+async def test_cors_allows_only_the_origins_of_the_edges(
     client: Client,
 ) -> None:
     edge = client.url.replace("127.0.0.1", "127.0.1.1")
@@ -197,7 +203,7 @@ def browser(tmp_path: Path) -> Iterator[Chromium]:
 
 
 @pytest.mark.needs("chromium")
-def test_a_shopper_buys_and_reloads_although_the_pages_edge_is_silent(
+def test_browser_can_buy_and_reload_while_its_edge_is_unresponsive(
     rung: UpRung, browser: Chromium
 ) -> None:
     control = Path(rung.descriptor["control"])

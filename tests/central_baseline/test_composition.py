@@ -5,23 +5,27 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.central_baseline.composition.compose import compose
+from chandlery.central_baseline.composition.compose import build_plan
 from chandlery.central_baseline.composition.detection import (
-    DEFAULT_DETECTION,
-    detection_for,
+    DEFAULT_DETECTION_TIMEOUTS,
+    detection_timeouts_for,
 )
 from chandlery.central_baseline.composition.web_tier import (
-    Decider,
+    ScalingAlgorithm,
     ScalingRule,
-    load_of,
+    load_from_stats,
 )
-from chandlery.central_baseline.config import Layout, Secrets, Settings
+from chandlery.central_baseline.config import (
+    DeploymentSecrets,
+    DeploymentSettings,
+    DirectoryLayout,
+)
 from chandlery.central_baseline.errors import UsageError
 from chandlery.central_baseline.rungs import RUNGS, DatabaseSize
 from chandlery.central_baseline.servers.caches import EdgeServer
 from chandlery.central_baseline.servers.patroni import (
-    Cluster,
-    NodePlace,
+    ClusterConfig,
+    NodeLocation,
     patroni_config,
 )
 from tests.common.wording import figures_in
@@ -31,45 +35,45 @@ RULE = ScalingRule(
 )
 
 
-def test_load_within_the_tolerance_changes_nothing() -> None:
-    decider = Decider(RULE)
-    assert [decider.decide(t, 2, 8.5) for t in range(0, 100, 2)] == [2] * 50
+def test_autoscaler_ignores_load_within_the_tolerance() -> None:
+    decider = ScalingAlgorithm(RULE)
+    assert [decider.desired_servers(t, 2, 8.5) for t in range(0, 100, 2)] == [2] * 50
 
 
-def test_a_surge_scales_out_at_once_by_doubling_at_most() -> None:
-    decider = Decider(RULE)
-    assert decider.decide(0, 1, 100) == 2
-    assert decider.decide(2, 2, 100) == 4
-    assert decider.decide(4, 4, 100) == 8
-    assert decider.decide(6, 8, 100) == 8  # capped at the maximum
+def test_surge_scales_out_immediately_by_at_most_doubling() -> None:
+    decider = ScalingAlgorithm(RULE)
+    assert decider.desired_servers(0, 1, 100) == 2
+    assert decider.desired_servers(2, 2, 100) == 4
+    assert decider.desired_servers(4, 4, 100) == 8
+    assert decider.desired_servers(6, 8, 100) == 8  # capped at the maximum
 
 
-def test_scaling_in_waits_for_the_whole_window() -> None:
-    decider = Decider(RULE)
-    assert decider.decide(0, 4, 16) == 4
-    assert [decider.decide(t, 4, 0) for t in (5, 15, 29)] == [4, 4, 4]
-    assert decider.decide(31, 4, 0) == 1
+def test_scale_in_waits_for_the_stabilization_window() -> None:
+    decider = ScalingAlgorithm(RULE)
+    assert decider.desired_servers(0, 4, 16) == 4
+    assert [decider.desired_servers(t, 4, 0) for t in (5, 15, 29)] == [4, 4, 4]
+    assert decider.desired_servers(31, 4, 0) == 1
 
 
-def test_a_short_lull_keeps_the_servers() -> None:
-    decider = Decider(RULE)
-    decider.decide(0, 4, 16)
-    decider.decide(10, 4, 0)
-    assert decider.decide(20, 4, 16) == 4
-    assert decider.decide(45, 4, 0) == 4
-    assert decider.decide(51, 4, 0) == 1
+def test_short_load_drop_does_not_scale_in() -> None:
+    decider = ScalingAlgorithm(RULE)
+    decider.desired_servers(0, 4, 16)
+    decider.desired_servers(10, 4, 0)
+    assert decider.desired_servers(20, 4, 16) == 4
+    assert decider.desired_servers(45, 4, 0) == 4
+    assert decider.desired_servers(51, 4, 0) == 1
 
 
 def test_a_single_spike_is_averaged_over_the_window() -> None:
-    decider = Decider(ScalingRule(1, 8, target=4.0, window_s=10.0))
+    decider = ScalingAlgorithm(ScalingRule(1, 8, target=4.0, window_s=10.0))
     for second in range(10):
-        assert decider.decide(second, 1, 2) == 1
-    assert decider.decide(10, 1, 20) == 1
+        assert decider.desired_servers(second, 1, 2) == 1
+    assert decider.desired_servers(10, 1, 20) == 1
 
 
-def test_never_below_the_fewest() -> None:
-    decider = Decider(ScalingRule(2, 8, stabilization_s=0.0))
-    assert decider.decide(0, 3, 0) == 2
+def test_autoscaler_never_goes_below_the_minimum_server_count() -> None:
+    decider = ScalingAlgorithm(ScalingRule(2, 8, stabilization_s=0.0))
+    assert decider.desired_servers(0, 3, 0) == 2
 
 
 def row(proxy: str, server: str, status: str, scur: str, qcur: str) -> dict[str, str]:
@@ -82,28 +86,35 @@ def row(proxy: str, server: str, status: str, scur: str, qcur: str) -> dict[str,
     }
 
 
-def test_the_load_is_what_haproxy_counts() -> None:
+def test_autoscaler_load_is_computed_from_haproxy_stats() -> None:
     stats = [
         row("public", "FRONTEND", "OPEN", "9", ""),
         row("app", "app1", "UP", "3", "0"),
         row("app", "app2", "DOWN", "", ""),
         row("app", "BACKEND", "UP", "3", "5"),
     ]
-    assert load_of(stats) == (1, 8)
+    assert load_from_stats(stats) == (1, 8)
 
 
 # Every health checker must detect an unresponsive component within the configured time.
 
 
-def test_without_a_wish_the_timers_are_those_that_are_shipped() -> None:
-    assert detection_for(RUNGS["single"], None) is DEFAULT_DETECTION
-    assert DEFAULT_DETECTION.said_of(RUNGS["single"]) == ""
-    assert figures_in(DEFAULT_DETECTION.said_of(RUNGS["cdn"])) == [20, 5, 2, 2, 2, 1]
+def test_default_detection_timeouts_apply_without_the_option() -> None:
+    assert detection_timeouts_for(RUNGS["single"], None) is DEFAULT_DETECTION_TIMEOUTS
+    assert DEFAULT_DETECTION_TIMEOUTS.describe(RUNGS["single"]) == ""
+    assert figures_in(DEFAULT_DETECTION_TIMEOUTS.describe(RUNGS["cdn"])) == [
+        20,
+        5,
+        2,
+        2,
+        2,
+        1,
+    ]
 
 
 @pytest.mark.parametrize("seconds", [20.0, 31.0])
-def test_silence_is_noticed_in_time_by_everybody(seconds: float) -> None:
-    found = detection_for(RUNGS["cdn"], seconds)
+def test_all_detection_timeouts_fit_within_the_requested_time(seconds: float) -> None:
+    found = detection_timeouts_for(RUNGS["cdn"], seconds)
     assert found.lease_s <= seconds
     assert found.silence_s <= seconds
     for checks in (found.balancer, found.proxy):
@@ -124,17 +135,21 @@ def test_silence_is_noticed_in_time_by_everybody(seconds: float) -> None:
         ("cdn", 601.0, "between 1 and 600"),
     ],
 )
-def test_what_cannot_be_is_refused(rung: str, seconds: float, sentence: str) -> None:
+def test_invalid_detection_time_raises_usage_error(
+    rung: str, seconds: float, sentence: str
+) -> None:
     with pytest.raises(UsageError, match=sentence):
-        detection_for(RUNGS[rung], seconds)
+        detection_timeouts_for(RUNGS[rung], seconds)
 
 
-def test_a_wish_reaches_patroni_and_the_descriptor(tmp_path: Path) -> None:
-    found = detection_for(RUNGS["replicated"], 25.5)
-    node = NodePlace("db1", tmp_path, tmp_path / "log", "127.0.0.1", 1, 2, 3)
-    cluster = Cluster(
+def test_detection_time_is_applied_to_patroni_and_the_descriptor(
+    tmp_path: Path,
+) -> None:
+    found = detection_timeouts_for(RUNGS["replicated"], 25.5)
+    node = NodeLocation("db1", tmp_path, tmp_path / "log", "127.0.0.1", 1, 2, 3)
+    cluster = ClusterConfig(
         [node],
-        Secrets(*"abcdef"),
+        DeploymentSecrets(*"abcdef"),
         DatabaseSize(),
         lease_s=found.lease_s,
         silence_s=found.silence_s,
@@ -146,33 +161,35 @@ def test_a_wish_reaches_patroni_and_the_descriptor(tmp_path: Path) -> None:
     for side in ("wal_sender_timeout", "wal_receiver_timeout"):
         assert config["postgresql"]["parameters"][side] == "25500ms"
     folder = tmp_path / "rung"
-    layout = Layout(folder)
-    layout.claim("replicated")
-    plan = compose(Settings("replicated", folder, detection_s=25.5), layout)
+    layout = DirectoryLayout(folder)
+    layout.claim_for_topology("replicated")
+    plan = build_plan(
+        DeploymentSettings("replicated", folder, detection_s=25.5), layout
+    )
     assert figures_in(plan.software["failure detection"]) == [25, 25.5, 2, 6.375]
 
 
-def test_settings_of_an_older_program_are_read(tmp_path: Path) -> None:
+def test_settings_file_from_an_older_release_still_loads(tmp_path: Path) -> None:
     path = tmp_path / "settings.json"
-    Settings("single", tmp_path).save(path)
+    DeploymentSettings("single", tmp_path).save(path)
     known = json.loads(path.read_text())
     del known["detection_s"]
     path.write_text(json.dumps(known))
-    assert Settings.load(path).detection_s is None
+    assert DeploymentSettings.load(path).detection_s is None
 
 
-def test_an_edge_may_reach_the_origin_by_another_way(
+def test_environment_variable_overrides_an_edge_upstream(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CHANDLERY_EDGE_UPSTREAMS", "edge-eu=127.0.0.1:7")
-    layout = Layout(tmp_path / "cdn")
-    layout.claim("cdn")
-    plan = compose(Settings("cdn", layout.folder), layout)
+    layout = DirectoryLayout(tmp_path / "cdn")
+    layout.claim_for_topology("cdn")
+    plan = build_plan(DeploymentSettings("cdn", layout.folder), layout)
     edges = {c.name: c.servers[0] for stage in plan.stages for c in stage}
     ways = {}
     for name in ("edge-eu", "edge-us"):
         edge = edges[name]
         assert isinstance(edge, EdgeServer)
         edge.folder.mkdir(exist_ok=True, parents=True)
-        ways[name] = "server 127.0.0.1:7;" in edge.files()["nginx.conf"]
+        ways[name] = "server 127.0.0.1:7;" in edge.config_files()["nginx.conf"]
     assert ways == {"edge-eu": True, "edge-us": False}

@@ -6,8 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.central_baseline.addresses import claim_port
-from chandlery.central_baseline.config import Layout, Settings, check_dsn, read_document
+from chandlery.central_baseline.addresses import choose_free_port
+from chandlery.central_baseline.config import (
+    DeploymentSettings,
+    DirectoryLayout,
+    check_dsn,
+    read_json_object,
+)
 from chandlery.central_baseline.errors import RefusedError, StorageError, UsageError
 from chandlery.common.ports import LOOPBACK
 
@@ -36,12 +41,12 @@ from chandlery.common.ports import LOOPBACK
         ("replicated", {"balancers": 3}, "must be 1 or 2"),
     ],
 )
-def test_what_a_rung_has_no_use_for_is_refused(
+def test_option_unused_by_the_topology_is_rejected(
     rung: str, asked: dict[str, object], told: str
 ) -> None:
-    settings = Settings(rung, Path("nowhere"), **asked)  # type: ignore[arg-type]
+    settings = DeploymentSettings(rung, Path("nowhere"), **asked)  # type: ignore[arg-type]
     with pytest.raises(UsageError, match=told):
-        settings.check()
+        settings.validate()
 
 
 @pytest.mark.parametrize(
@@ -55,7 +60,7 @@ def test_what_a_rung_has_no_use_for_is_refused(
         "postgresql://admin:hunter2@/postgres?host=here",
     ],
 )
-def test_an_address_of_a_database_is_taken(dsn: str) -> None:
+def test_valid_database_url_is_accepted(dsn: str) -> None:
     check_dsn(dsn)
 
 
@@ -71,7 +76,7 @@ def test_an_address_of_a_database_is_taken(dsn: str) -> None:
         "postgresql://admin@pg.example.org/postgres?hunter2",
     ],
 )
-def test_an_address_that_leads_nowhere_is_refused_without_its_password(
+def test_invalid_database_url_is_rejected_without_showing_its_password(
     dsn: str,
 ) -> None:
     with pytest.raises(UsageError) as refused:
@@ -80,18 +85,20 @@ def test_an_address_that_leads_nowhere_is_refused_without_its_password(
 
 
 @pytest.mark.parametrize("content", ["[" * 100_000, "[]", '{"rung": '])
-def test_a_damaged_file_of_a_rung_is_named(tmp_path: Path, content: str) -> None:
+def test_damaged_topology_file_is_named_in_the_error(
+    tmp_path: Path, content: str
+) -> None:
     path = tmp_path / "rung.json"
     path.write_text(content)
     with pytest.raises(StorageError, match=r"rung\.json is damaged"):
-        read_document(path)
+        read_json_object(path)
 
 
-def test_a_rung_in_a_repository_is_not_committed_with_its_passwords(
+def test_deployment_directory_is_ignored_by_git(
     tmp_path: Path,
 ) -> None:
     subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
-    Layout(tmp_path / "central").claim("single")
+    DirectoryLayout(tmp_path / "central").claim_for_topology("single")
     (tmp_path / "central" / "admin.json").write_text("a token")
     seen = ("git", "-C", tmp_path, "status", "--porcelain", "--untracked-files=all")
     assert subprocess.run(seen, check=True, capture_output=True).stdout == b""
@@ -100,14 +107,14 @@ def test_a_rung_in_a_repository_is_not_committed_with_its_passwords(
 # What an operator specifies must be available and valid, or is rejected with a reason.
 
 
-def test_a_taken_port_is_refused_by_number() -> None:
+def test_port_in_use_is_rejected_with_its_number() -> None:
     with socket.create_server((LOOPBACK, 0)) as other:
         port = other.getsockname()[1]
         with pytest.raises(RefusedError, match=f"port {port} .* is taken"):
-            claim_port(port)
-    assert claim_port(port) == port
+            choose_free_port(port)
+    assert choose_free_port(port) == port
 
 
-def test_a_number_that_is_no_port_is_refused() -> None:
+def test_out_of_range_port_is_rejected() -> None:
     with pytest.raises(UsageError, match="between 1 and 65535"):
-        claim_port(70000)
+        choose_free_port(70000)

@@ -10,8 +10,8 @@ import pytest
 
 from chandlery.central_baseline import daemon
 from chandlery.shop_contract.conformance import (
-    Ability,
-    Vector,
+    ConformanceVector,
+    ShopCapability,
     load_vectors,
     run_vector,
 )
@@ -30,11 +30,13 @@ def rung(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpRung]:
     """
     folder = tmp_path_factory.mktemp("vectors")
     yield up(folder, "database")
-    daemon.down(folder)
+    daemon.stop_deployment(folder)
 
 
 @pytest.mark.parametrize("vector", load_vectors(), ids=str)
-def test_the_web_shop_answers_as_every_shop_does(rung: UpRung, vector: Vector) -> None:
+def test_web_shop_passes_the_conformance_vectors(
+    rung: UpRung, vector: ConformanceVector
+) -> None:
     ask_all(rung, vector)
 
 
@@ -42,17 +44,17 @@ def test_the_web_shop_answers_as_every_shop_does(rung: UpRung, vector: Vector) -
     "seed", [0, *(pytest.param(n, marks=LONG) for n in range(1, 6))]
 )
 @pytest.mark.parametrize("two_steps", [False, True])
-def test_the_web_shop_answers_as_the_rules_do(
+def test_web_shop_matches_the_reference_model_on_random_vectors(
     rung: UpRung, seed: int, two_steps: bool
 ) -> None:
     ask_all(rung, made_vector(seed, 40, two_steps))
 
 
-def test_the_web_shop_lacks_nothing() -> None:
-    assert WebShop.abilities == frozenset(Ability)
+def test_web_shop_supports_all_optional_capabilities() -> None:
+    assert WebShop.abilities == frozenset(ShopCapability)
 
 
-def ask_all(rung: UpRung, vector: Vector) -> None:
+def ask_all(rung: UpRung, vector: ConformanceVector) -> None:
     with asyncio.Runner() as runner:
         shop = WebShop(rung, runner.run)
         with closing(shop):

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.central_baseline import daemon
-from chandlery.central_baseline.config import Layout
+from chandlery.central_baseline.config import DirectoryLayout
 from chandlery.central_baseline.errors import CentralError, RefusedError, UsageError
 from chandlery.central_baseline.operations import copy_orders
 from chandlery.common.documents import write_json
@@ -20,10 +20,10 @@ NINA = {"name": "nina", "password": "a long enough password"}
 @pytest.fixture
 def bigger(tmp_path: Path) -> Iterator[UpRung]:
     yield up(tmp_path / "next", "horizontal")
-    daemon.down(tmp_path / "next")
+    daemon.stop_deployment(tmp_path / "next")
 
 
-async def test_orders_and_customers_come_along_and_are_never_written_over(
+async def test_copy_transfers_orders_and_customers_but_never_overwrites(
     shop: Client, bigger: UpRung
 ) -> None:
     assert (await shop.ask("POST", "/api/accounts", NINA)).status < 300
@@ -43,14 +43,18 @@ async def test_orders_and_customers_come_along_and_are_never_written_over(
         assert len(await client.all_orders()) == len(before) + 1
 
 
-def test_only_what_runs_is_copied(database_rung: UpRung, tmp_path: Path) -> None:
+def test_copy_fails_when_the_target_is_not_running(
+    database_rung: UpRung, tmp_path: Path
+) -> None:
     with pytest.raises(CentralError, match="nothing is running"):
         copy_orders(database_rung.folder, tmp_path)
 
 
-def test_a_database_of_ones_own_serves_the_next_rung_too(tmp_path: Path) -> None:
-    layout = Layout(tmp_path / "rung")
-    layout.claim("database")
+def test_copy_from_an_external_database_suggests_reusing_its_dsn(
+    tmp_path: Path,
+) -> None:
+    layout = DirectoryLayout(tmp_path / "rung")
+    layout.claim_for_topology("database")
     with layout.lock():
         write_json(layout.admin, {})
         write_json(layout.settings, {"database_dsn": "postgresql://owner@db/shop"})

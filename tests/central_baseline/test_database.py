@@ -8,8 +8,8 @@ import asyncpg
 import pytest
 
 from chandlery.central_baseline import daemon
-from chandlery.central_baseline.rungs import ServerSize
-from chandlery.common.processes.component import Segments
+from chandlery.central_baseline.rungs import WebServerSize
+from chandlery.common.processes.component import SharedMemorySegments
 from tests.central_baseline.client import Client, UpRung, client_of
 from tests.central_baseline.conftest import up
 from tests.central_baseline.load import Shoppers, assert_books_match
@@ -21,7 +21,7 @@ from tests.central_baseline.web_shop import superuser_dsn
 def rung(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpRung]:
     folder = tmp_path_factory.mktemp("database-kills")
     yield up(folder, "database")
-    daemon.down(folder)
+    daemon.stop_deployment(folder)
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ async def client(rung: UpRung) -> AsyncIterator[Client]:
 
 
 @pytest.mark.parametrize("component", ["app1", "database"])
-async def test_no_acknowledged_order_is_lost_when_it_is_killed(
+async def test_killing_app_or_database_loses_no_acknowledged_order(
     client: Client, component: str
 ) -> None:
     tokens = await client.provision(8)
@@ -44,12 +44,14 @@ async def test_no_acknowledged_order_is_lost_when_it_is_killed(
     await assert_books_match(client, shoppers.history)
 
 
-async def test_a_dead_database_is_said_and_the_app_lives_on(client: Client) -> None:
+async def test_app_server_reports_and_survives_a_database_outage(
+    client: Client,
+) -> None:
     token = (await client.provision())[0]
     price = await client.price()
     app_before = await client.rung.component("app1")
-    memory = Segments()
-    memory.note([(await client.rung.component("database"))["pid"]])
+    memory = SharedMemorySegments()
+    memory.record_mapped([(await client.rung.component("database"))["pid"]])
     assert memory.files
     assert all(file.exists() for file in memory.files)
     await client.rung.control("kill", component="database", restart_after_s=-1)
@@ -73,11 +75,11 @@ def system_v_ids() -> set[int]:
     return {int(line.split()[1]) for line in lines}
 
 
-async def test_commits_that_wait_for_a_standby_keep_no_reader_out(
+async def test_writes_blocked_on_a_standby_do_not_block_reads(
     client: Client,
 ) -> None:
     """Without a standby, each write blocks while holding a connection."""
-    most = ServerSize().connections
+    most = WebServerSize().connections
     tokens = await client.provision(most + 4)
     change = {"delivery": "0x0b"}
     dsn = superuser_dsn(client.rung.layout, client.rung.admin["dsn"])
@@ -112,7 +114,7 @@ async def _until_waiting(sql: asyncpg.Connection, count: int) -> None:
             await asyncio.sleep(0.05)
 
 
-async def test_a_paused_database_stalls_and_nothing_is_lost(client: Client) -> None:
+async def test_paused_database_stalls_orders_without_losing_any(client: Client) -> None:
     tokens = await client.provision(4)
     async with Shoppers(client, tokens) as shoppers:
         await shoppers.until_acknowledged(10)

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
-from chandlery.central_baseline.dsn import Dsn, InvalidDsn, ShopNames
+from chandlery.central_baseline.dsn import DatabaseNames, Dsn, InvalidDsn
 
 URLS = [
     "postgresql://",
@@ -24,16 +24,16 @@ URLS = [
 
 
 @pytest.mark.parametrize("url", URLS)
-def test_a_url_is_read_as_libpq_reads_it(url: str) -> None:
+def test_database_url_is_parsed_like_libpq(url: str) -> None:
     assert Dsn.parse(url).options == conninfo_to_dict(url)
 
 
 @pytest.mark.parametrize("url", URLS)
-def test_a_role_reaches_the_same_server_with_nothing_of_the_admins_login(
+def test_role_dsn_keeps_the_server_but_replaces_admin_credentials(
     url: str,
 ) -> None:
     admin = Dsn.parse(url)
-    written = ShopNames("wax").login(admin, "wax", "se/cr@et").url
+    written = DatabaseNames("wax").login_dsn(admin, "wax", "se/cr@et").url
     found = conninfo_to_dict(written)
     login = {"user": "wax", "password": "se/cr@et", "dbname": "wax"}
     assert {name: found[name] for name in login} == login
@@ -44,7 +44,7 @@ def test_a_role_reaches_the_same_server_with_nothing_of_the_admins_login(
 def test_client_options_are_not_sent_to_the_server() -> None:
     query = "connect_timeout=3&keepalives=1&gssencmode=disable&sslmode=require"
     url = f"postgresql://one/books?{query}&options=-cjit%3Doff"
-    arguments = Dsn.parse(url).driver_arguments()
+    arguments = Dsn.parse(url).asyncpg_arguments()
     assert arguments["server_settings"] == {"options": "-cjit=off"}
     assert (arguments["timeout"], arguments["dsn"][-15:]) == (3, "sslmode=require")
 
@@ -52,7 +52,7 @@ def test_client_options_are_not_sent_to_the_server() -> None:
 @pytest.mark.parametrize(
     "option", ["channel_binding=require", "gssencmode=require", "require_auth=md5"]
 )
-def test_a_requirement_that_the_driver_cannot_enforce_is_refused(option: str) -> None:
+def test_option_that_asyncpg_cannot_enforce_is_rejected(option: str) -> None:
     with pytest.raises(InvalidDsn, match=option.partition("=")[0]):
         Dsn.parse(f"postgresql://one/books?{option}")
 
@@ -65,7 +65,7 @@ def test_the_url_overrides_its_service_which_overrides_the_environment(
     monkeypatch.setenv("PGSERVICEFILE", str(file))
     monkeypatch.setenv("PGHOST", "other.example")
     monkeypatch.setenv("PGPORT", "5433")
-    found = Dsn.parse("postgresql://bob@?service=books").with_environment()
+    found = Dsn.parse("postgresql://bob@?service=books").with_env_defaults()
     assert found.url == "postgresql://bob:100%25@db.example:5433/"
     with pytest.raises(InvalidDsn, match="not defined"):
         Dsn.parse("postgresql://?service=other")

@@ -17,12 +17,20 @@ from chandlery.central_baseline.composition.databases import (
     existing_database,
     install_shop,
 )
-from chandlery.central_baseline.config import Passwords, Secrets, Settings
+from chandlery.central_baseline.config import (
+    DatabasePasswords,
+    DeploymentSecrets,
+    DeploymentSettings,
+)
 from chandlery.central_baseline.db import migrations
-from chandlery.central_baseline.db.database import Database, Overloaded, connected
-from chandlery.central_baseline.dsn import Dsn, ShopNames
+from chandlery.central_baseline.db.database import (
+    Database,
+    Overloaded,
+    admin_connection,
+)
+from chandlery.central_baseline.dsn import DatabaseNames, Dsn
 from chandlery.central_baseline.errors import RefusedError, StartError, UsageError
-from chandlery.central_baseline.servers.binaries import POSTGRES, find
+from chandlery.central_baseline.servers.binaries import POSTGRES, find_executable
 from chandlery.central_baseline.servers.postgres import create_database
 from tests.central_baseline.client import UpRung, client_of, no_database
 from tests.central_baseline.conftest import UP_TIMEOUT_S
@@ -35,8 +43,8 @@ from tests.central_baseline.users_server import (
 )
 from tests.programs import postgres14
 
-PASSWORDS = Passwords("", "hunter2-shop", "hunter2-auditor")
-OTHERS = Passwords("", "other-shop", "other-auditor")
+PASSWORDS = DatabasePasswords("", "hunter2-shop", "hunter2-auditor")
+OTHERS = DatabasePasswords("", "other-shop", "other-auditor")
 EVERYTHING = """
 SELECT (SELECT string_agg(r::text, ' ' ORDER BY oid) FROM pg_authid r),
     (SELECT string_agg(datname, ' ' ORDER BY oid) FROM pg_database),
@@ -46,26 +54,28 @@ SELECT (SELECT string_agg(r::text, ' ' ORDER BY oid) FROM pg_authid r),
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UsersServer]:
-    programs = find(POSTGRES).resolve().parent
+    programs = find_executable(POSTGRES).resolve().parent
     with postgres(programs, tmp_path_factory.mktemp("pg")) as found:
         yield found
 
 
 @pytest.fixture
-def names() -> ShopNames:
-    return ShopNames(f"shop-{os.urandom(4).hex()}")
+def names() -> DatabaseNames:
+    return DatabaseNames(f"shop-{os.urandom(4).hex()}")
 
 
 @contextmanager
 def shop_on(
-    url: str, folder: Path, names: ShopNames, rung: str = "database"
+    url: str, folder: Path, names: DatabaseNames, rung: str = "database"
 ) -> Iterator[UpRung]:
-    settings = Settings(rung, folder, database_dsn=url, database_name=names.database)
-    daemon.up(settings, UP_TIMEOUT_S)
+    settings = DeploymentSettings(
+        rung, folder, database_dsn=url, database_name=names.database
+    )
+    daemon.start_daemon(settings, UP_TIMEOUT_S)
     try:
         yield UpRung(rung, folder)
     finally:
-        daemon.down(folder)
+        daemon.stop_deployment(folder)
 
 
 async def sell(rung: UpRung) -> int:
@@ -79,8 +89,8 @@ async def sell(rung: UpRung) -> int:
         return len(await client.all_orders())
 
 
-def test_the_shop_sells_from_it_can_be_measured_and_leaves_it_running(
-    server: UsersServer, names: ShopNames, tmp_path: Path
+def test_shop_runs_on_an_existing_server_and_leaves_it_running(
+    server: UsersServer, names: DatabaseNames, tmp_path: Path
 ) -> None:
     url = server.url() + "?connect_timeout=20&keepalives=1&gssencmode=disable"
     with shop_on(url, tmp_path / "rung", names, "horizontal") as rung:
@@ -101,8 +111,8 @@ def test_the_shop_sells_from_it_can_be_measured_and_leaves_it_running(
     "theirs",
     ["ROLE \"{}\" LOGIN PASSWORD 'x'", 'ROLE "{}_auditor" LOGIN', 'DATABASE "{}"'],
 )
-async def test_a_name_that_is_taken_is_refused_before_anything_changes(
-    server: UsersServer, names: ShopNames, theirs: str
+async def test_install_rejects_a_taken_name_before_changing_anything(
+    server: UsersServer, names: DatabaseNames, theirs: str
 ) -> None:
     assert server.sql(f"CREATE {theirs.format(names.database)}").startswith("CREATE")
     before = server.sql(EVERYTHING)
@@ -111,8 +121,8 @@ async def test_a_name_that_is_taken_is_refused_before_anything_changes(
     assert server.sql(EVERYTHING) == before
 
 
-async def test_another_programs_schema_versions_is_not_taken_for_a_shop(
-    server: UsersServer, names: ShopNames
+async def test_foreign_schema_versions_table_is_not_mistaken_for_a_shop(
+    server: UsersServer, names: DatabaseNames
 ) -> None:
     server.sql(f'CREATE DATABASE "{names.database}"')
     server.sql("CREATE TABLE schema_versions (version int)", database=names.database)
@@ -121,33 +131,35 @@ async def test_another_programs_schema_versions_is_not_taken_for_a_shop(
 
 
 async def test_two_shops_share_a_server_and_cannot_read_each_other(
-    server: UsersServer, names: ShopNames
+    server: UsersServer, names: DatabaseNames
 ) -> None:
-    second = ShopNames(f"{names.database}-b")
+    second = DatabaseNames(f"{names.database}-b")
     await install_shop(server.url(), PASSWORDS, names)
     await install_shop(server.url(), OTHERS, second)
-    login, query = f"{names.web}:{PASSWORDS.shop}", "SELECT count(*) FROM orders"
+    login, query = f"{names.web_role}:{PASSWORDS.shop}", "SELECT count(*) FROM orders"
     assert server.sql(query, login, names.database) == "0"
     assert "permission denied" in server.sql(query, login, second.database)
 
 
-async def test_a_new_folder_continues_a_stopped_shop_but_not_a_running_one(
-    server: UsersServer, names: ShopNames
+async def test_new_directory_can_adopt_a_stopped_shop_but_not_a_running_one(
+    server: UsersServer, names: DatabaseNames
 ) -> None:
     await install_shop(server.url(), PASSWORDS, names)
-    web = names.login(Dsn.parse(server.url()), names.web, PASSWORDS.shop)
-    async with connected(web):
+    web = names.login_dsn(Dsn.parse(server.url()), names.web_role, PASSWORDS.shop)
+    async with admin_connection(web):
         before = server.sql(EVERYTHING)
         assert (await install_shop(server.url(), PASSWORDS, names)).migrations == 0
         with pytest.raises(RefusedError, match="in use"):
             await install_shop(server.url(), OTHERS, names)
         assert server.sql(EVERYTHING) == before
-    sessions = f"SELECT count(*) FROM pg_stat_activity WHERE usename = '{names.web}'"
+    sessions = (
+        f"SELECT count(*) FROM pg_stat_activity WHERE usename = '{names.web_role}'"
+    )
     wait_for(lambda: server.sql(sessions) == "0", server.folder)
     assert (await install_shop(server.url(), OTHERS, names)).migrations == 0
 
 
-async def test_a_shop_of_an_earlier_release_is_upgraded_without_touching_the_rest(
+async def test_upgrading_an_old_shop_leaves_unrelated_objects_unchanged(
     server: UsersServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await create_database(server.url(), PASSWORDS)
@@ -166,21 +178,21 @@ async def test_a_shop_of_an_earlier_release_is_upgraded_without_touching_the_res
     assert server.sql(granted, database="shop") == "0"
 
 
-async def test_durability_is_read_from_the_shops_own_connection(
-    server: UsersServer, names: ShopNames
+async def test_durability_settings_are_checked_on_the_shop_role_connection(
+    server: UsersServer, names: DatabaseNames
 ) -> None:
     url = server.url()
     await install_shop(url, PASSWORDS, names)
-    server.sql(f'ALTER ROLE "{names.web}" SET synchronous_commit = local')
+    server.sql(f'ALTER ROLE "{names.web_role}" SET synchronous_commit = local')
     installed = await install_shop(url, PASSWORDS, names)
     assert installed.server.settings["synchronous_commit"] == "local"
-    server.sql(f'ALTER ROLE "{names.web}" SET synchronous_commit = off')
+    server.sql(f'ALTER ROLE "{names.web_role}" SET synchronous_commit = off')
     with pytest.raises(RefusedError, match="synchronous_commit off"):
         await install_shop(url, PASSWORDS, names)
 
 
-async def test_no_superuser_is_needed_and_a_missing_privilege_is_named(
-    server: UsersServer, names: ShopNames
+async def test_install_needs_no_superuser_and_names_a_missing_privilege(
+    server: UsersServer, names: DatabaseNames
 ) -> None:
     server.sql("CREATE ROLE manager LOGIN CREATEDB PASSWORD 'x'")
     with pytest.raises(RefusedError, match="lacks CREATEROLE"):
@@ -190,14 +202,14 @@ async def test_no_superuser_is_needed_and_a_missing_privilege_is_named(
 
 
 async def test_no_password_appears_in_the_servers_log(
-    server: UsersServer, names: ShopNames
+    server: UsersServer, names: DatabaseNames
 ) -> None:
     url = server.url() + "?options=-c%20log_statement%3Dall"
     # Only a superuser may pass this option, so the shop's own login fails afterwards.
     with pytest.raises(StartError, match="log_statement"):
         await install_shop(url, PASSWORDS, names)
     log = (server.folder / "log").read_text()
-    assert f'CREATE ROLE "{names.web}" LOGIN PASSWORD' in log
+    assert f'CREATE ROLE "{names.web_role}" LOGIN PASSWORD' in log
     assert "hunter2" not in log
 
 
@@ -211,13 +223,13 @@ async def test_no_password_appears_in_the_servers_log(
         "postgresql://postgres:example@127.0.0.1:{port}?options=-csearch_path%3Dmine",
     ],
 )
-async def test_urls_that_psql_accepts_lead_to_the_shops_own_role_and_database(
-    server: UsersServer, names: ShopNames, form: str
+async def test_psql_style_urls_connect_to_the_shop_role_and_database(
+    server: UsersServer, names: DatabaseNames, form: str
 ) -> None:
     closed = Dsn.parse(no_database()).servers[0][1]
     socket = quote(str(server.folder), safe="")
     url = form.format(socket=socket, port=server.port, closed=closed)
-    secrets = Secrets.fresh()
+    secrets = DeploymentSecrets.generate()
     await install_shop(url, secrets, names)
     dsn = existing_database(url, secrets, names).access("app1").primary_dsn
     database = Database(dsn, 1, "test", is_primary=True)
@@ -225,7 +237,7 @@ async def test_urls_that_psql_accepts_lead_to_the_shops_own_role_and_database(
         "SELECT current_user, current_database() FROM shop_state"
     )
     await database.close()
-    assert tuple(row) == (names.web, names.database)
+    assert tuple(row) == (names.web_role, names.database)
 
 
 async def test_serialization_failures_are_retried_a_bounded_number_of_times(
@@ -247,13 +259,13 @@ async def test_serialization_failures_are_retried_a_bounded_number_of_times(
 
 
 @pytest.mark.needs("pgbouncer")
-def test_the_shop_sells_through_pgbouncer_once_that_admits_its_role(
-    server: UsersServer, names: ShopNames, tmp_path: Path
+def test_shop_works_through_pgbouncer_once_its_role_is_allowed(
+    server: UsersServer, names: DatabaseNames, tmp_path: Path
 ) -> None:
     folder = tmp_path / "rung"
     with (
         pgbouncer(tmp_path, server) as pooled,
-        pytest.raises(StartError, match=f"refuses the shop's role {names.web}"),
+        pytest.raises(StartError, match=f"refuses the shop's role {names.web_role}"),
         shop_on(pooled.url(), folder, names),
     ):
         pass
@@ -266,14 +278,14 @@ def test_the_shop_sells_through_pgbouncer_once_that_admits_its_role(
         shop_on(pooled.url(), folder, names) as rung,
     ):
         assert asyncio.run(sell(rung)) >= 30
-        measured = benchmark.measure(folder, turns=1, turn_s=1)
+        measured = benchmark.run_benchmark(folder, turns=1, turn_s=1)
         assert measured.pgbench[0] > 0
-        assert "not measured" in " ".join(benchmark.report("database", measured))
+        assert "not measured" in " ".join(benchmark.format_report("database", measured))
 
 
 @pytest.mark.needs("postgres14")
-def test_the_shop_sells_on_the_oldest_supported_version(
-    names: ShopNames, tmp_path: Path
+def test_shop_works_on_the_oldest_supported_postgres_version(
+    names: DatabaseNames, tmp_path: Path
 ) -> None:
     with (
         postgres(postgres14(), tmp_path) as old,
@@ -281,34 +293,42 @@ def test_the_shop_sells_on_the_oldest_supported_version(
     ):
         assert rung.descriptor["software"]["postgresql"].startswith("14.")
         assert asyncio.run(sell(rung)) >= 30
-        key = old.sql("SELECT turn_of(1, '\\xfffffffffffffffe00')", database=names.web)
+        key = old.sql(
+            "SELECT turn_of(1, '\\xfffffffffffffffe00')", database=names.web_role
+        )
         assert key == "-1"
 
 
 @pytest.mark.parametrize("query", ["sslmode=hunter2", "target_session_attrs=hunter2"])
-def test_settings_that_are_none_are_refused_in_a_sentence(
+def test_invalid_dsn_options_fail_startup_without_showing_the_password(
     query: str, tmp_path: Path
 ) -> None:
     nowhere = f"{no_database()}?{query}"
-    settings = Settings("database", tmp_path / "rung", database_dsn=nowhere)
+    settings = DeploymentSettings("database", tmp_path / "rung", database_dsn=nowhere)
     with pytest.raises(StartError, match="database cannot be used") as caught:
-        daemon.up(settings, UP_TIMEOUT_S)
+        daemon.start_daemon(settings, UP_TIMEOUT_S)
     assert "hunter2" not in str(caught.value)
 
 
-def test_a_server_that_is_not_there_is_named(tmp_path: Path) -> None:
-    settings = Settings("database", tmp_path / "rung", database_dsn=no_database())
+def test_unreachable_existing_database_fails_startup(tmp_path: Path) -> None:
+    settings = DeploymentSettings(
+        "database", tmp_path / "rung", database_dsn=no_database()
+    )
     with pytest.raises(StartError, match="existing database cannot be used"):
-        daemon.up(settings, UP_TIMEOUT_S)
+        daemon.start_daemon(settings, UP_TIMEOUT_S)
 
 
-def test_what_is_no_url_is_told() -> None:
+def test_keyword_style_dsn_is_rejected_with_a_url_hint() -> None:
     with pytest.raises(UsageError, match="a superuser's URL"):
-        existing_database("host=db user=postgres", Secrets.fresh())
+        existing_database("host=db user=postgres", DeploymentSecrets.generate())
 
 
 @pytest.mark.parametrize("rung", ["single", "replicated"])
-def test_rungs_that_keep_their_own_say_so(rung: str, tmp_path: Path) -> None:
-    settings = Settings(rung, tmp_path / "rung", database_dsn="postgresql://x@h/y")
+def test_unsupported_topologies_reject_an_existing_database(
+    rung: str, tmp_path: Path
+) -> None:
+    settings = DeploymentSettings(
+        rung, tmp_path / "rung", database_dsn="postgresql://x@h/y"
+    )
     with pytest.raises(StartError, match="database, vertical, horizontal"):
-        daemon.up(settings, UP_TIMEOUT_S)
+        daemon.start_daemon(settings, UP_TIMEOUT_S)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.central_baseline import daemon
-from chandlery.central_baseline.config import Layout
+from chandlery.central_baseline.config import DirectoryLayout
 from tests.central_baseline.client import Client, UpRung, client_of
 from tests.central_baseline.conftest import up
 from tests.central_baseline.load import Shoppers, assert_books_match
@@ -21,7 +21,7 @@ DISK_MB = 160
 def rung(tmp_path: Path) -> Iterator[UpRung]:
     """Yield the `database` topology with its data on a small dedicated disk."""
     folder = tmp_path / "rung"
-    Layout(folder).claim("database")
+    DirectoryLayout(folder).claim_for_topology("database")
     disk = folder / "database"
     disk.mkdir()
     options = f"size={DISK_MB}m,mode=777"
@@ -32,7 +32,7 @@ def rung(tmp_path: Path) -> Iterator[UpRung]:
     try:
         yield up(folder, "database")
     finally:
-        daemon.down(folder)
+        daemon.stop_deployment(folder)
         subprocess.run(["umount", str(disk)], check=True)
 
 
@@ -55,7 +55,9 @@ def fill(disk: Path) -> Path:
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-async def test_a_full_disk_acknowledges_nothing_it_cannot_keep(client: Client) -> None:
+async def test_full_disk_rejects_new_orders_and_keeps_acknowledged_ones(
+    client: Client,
+) -> None:
     disk = client.rung.folder / "database"
     tokens = await client.provision(4)
     async with Shoppers(client, tokens) as shoppers:

@@ -5,9 +5,9 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 
 from chandlery.central_baseline import daemon
-from chandlery.central_baseline.config import Layout
+from chandlery.central_baseline.config import DirectoryLayout
 from chandlery.central_baseline.errors import CentralError
-from chandlery.central_baseline.servers.haproxy import Runtime
+from chandlery.central_baseline.servers.haproxy import HaproxyRuntimeClient
 from tests.central_baseline.client import Client, UpRung, client_of
 from tests.central_baseline.conftest import up
 from tests.central_baseline.load import Shoppers, assert_books_match
@@ -17,7 +17,7 @@ from tests.central_baseline.load import Shoppers, assert_books_match
 def rung(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpRung]:
     folder = tmp_path_factory.mktemp("horizontal")
     yield up(folder, "horizontal", servers=2)
-    daemon.down(folder)
+    daemon.stop_deployment(folder)
 
 
 @pytest.fixture
@@ -26,8 +26,8 @@ async def client(rung: UpRung) -> AsyncIterator[Client]:
         yield found
 
 
-def balancer(rung: UpRung) -> Runtime:
-    return Runtime(Layout(rung.folder).run / "lb" / "ha.sock")
+def balancer(rung: UpRung) -> HaproxyRuntimeClient:
+    return HaproxyRuntimeClient(DirectoryLayout(rung.folder).run / "lb" / "ha.sock")
 
 
 async def members(rung: UpRung) -> dict[str, str]:
@@ -72,7 +72,7 @@ async def test_scaling_out_and_in_under_load_fails_no_request(client: Client) ->
     await assert_books_match(client, shoppers.history)
 
 
-async def test_impossible_scales_are_refused_with_what_is_possible(
+async def test_invalid_scale_request_is_rejected_with_the_valid_options(
     rung: UpRung,
 ) -> None:
     with pytest.raises(CentralError, match="between 1 and 8"):
@@ -81,7 +81,7 @@ async def test_impossible_scales_are_refused_with_what_is_possible(
         await rung.control("scale", role="database", count=2)
 
 
-async def test_a_graceful_restart_drains_first(client: Client) -> None:
+async def test_graceful_app_restart_fails_no_request(client: Client) -> None:
     tokens = await client.provision(4)
     async with Shoppers(client, tokens, reading=True) as shoppers:
         await shoppers.until_acknowledged(10)

@@ -106,7 +106,9 @@ async def break_parts(rung: UpRung, crowd: Crowd) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-async def test_what_buyers_know_in_the_end_is_true(whole_rung: UpRung) -> None:
+async def test_buyers_competing_for_last_stock_learn_their_true_outcome(
+    whole_rung: UpRung,
+) -> None:
     async with client_of(whole_rung) as client:
         owner = (await client.provision(roles=["owner"]))[0]
         tokens = await client.provision(12)

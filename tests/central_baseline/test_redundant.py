@@ -13,20 +13,23 @@ import psutil
 import pytest
 
 from chandlery.central_baseline import daemon
-from chandlery.central_baseline.composition.databases import ETCD_SETTING
-from chandlery.central_baseline.config import Settings
+from chandlery.central_baseline.composition.databases import ETCD_HOSTS_ENV_VAR
+from chandlery.central_baseline.config import DeploymentSettings
 from chandlery.central_baseline.manifests.blueprint import (
-    ANYWHERE,
-    ETCD_CLIENTS,
+    ETCD_CLIENT_PORT,
     ETCD_MEMBERS,
-    ETCD_PEERS,
+    ETCD_PEER_PORT,
     STATE,
+    WILDCARD_HOST,
     etcd_unit,
 )
-from chandlery.central_baseline.manifests.container import update_cluster, works
-from chandlery.central_baseline.operations import rung_status
-from chandlery.central_baseline.servers.haproxy import Runtime
-from chandlery.central_baseline.servers.patroni import LEASE_S
+from chandlery.central_baseline.manifests.container import (
+    run_health_check,
+    update_cluster_settings,
+)
+from chandlery.central_baseline.operations import deployment_status
+from chandlery.central_baseline.servers.haproxy import HaproxyRuntimeClient
+from chandlery.central_baseline.servers.patroni import LEADER_LEASE_S
 from chandlery.common.ports import LOOPBACK, free_ports
 from tests.central_baseline.client import Client, UpRung, client_of
 from tests.central_baseline.conftest import UP_TIMEOUT_S
@@ -53,13 +56,13 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
     local = {
         f"{name}:{port}": next(ports)
         for name in ETCD_MEMBERS
-        for port in (ETCD_CLIENTS, ETCD_PEERS)
+        for port in (ETCD_CLIENT_PORT, ETCD_PEER_PORT)
     }
     members: Etcd = {}
     with ExitStack() as stack, (folder / "log").open("ab") as log:
         for name in ETCD_MEMBERS:
             text = " ".join(etcd_unit(name).containers[0].command[1:])
-            text = text.replace(ANYWHERE, name).replace(STATE, name)
+            text = text.replace(WILDCARD_HOST, name).replace(STATE, name)
             for address, port in local.items():
                 text = text.replace(address, f"{LOOPBACK}:{port}")
             process = subprocess.Popen(
@@ -67,9 +70,11 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
             )
             stack.callback(process.wait)
             stack.callback(process.kill)
-            members[local[f"{name}:{ETCD_CLIENTS}"]] = process
+            members[local[f"{name}:{ETCD_CLIENT_PORT}"]] = process
         wait_for(
-            lambda: all(works("http", LOOPBACK, port, "/health") for port in members),
+            lambda: all(
+                run_health_check("http", LOOPBACK, port, "/health") for port in members
+            ),
             folder,
         )
         yield members
@@ -79,10 +84,14 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
 def rung(etcd: Etcd, tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpRung]:
     folder = tmp_path_factory.mktemp("redundant")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(ETCD_SETTING, ",".join(f"{LOOPBACK}:{port}" for port in etcd))
-        daemon.up(Settings("redundant", folder, dcs="etcd3"), UP_TIMEOUT_S)
+        patch.setenv(
+            ETCD_HOSTS_ENV_VAR, ",".join(f"{LOOPBACK}:{port}" for port in etcd)
+        )
+        daemon.start_daemon(
+            DeploymentSettings("redundant", folder, dcs="etcd3"), UP_TIMEOUT_S
+        )
     yield UpRung("redundant", folder)
-    daemon.down(folder)
+    daemon.stop_deployment(folder)
 
 
 @pytest.fixture
@@ -93,7 +102,9 @@ async def client(rung: UpRung) -> AsyncIterator[Client]:
 
 
 @pytest.mark.parametrize("dead", [0, 1])
-async def test_either_balancer_may_die(client: Client, dead: int) -> None:
+async def test_shop_keeps_selling_when_either_balancer_is_killed(
+    client: Client, dead: int
+) -> None:
     rung, endpoints = client.rung, client.rung.descriptor["endpoints"]
     page = (await client.ask("GET", "/static/config.json")).body
     assert page["entrances"] == [endpoint["url"] for endpoint in endpoints]
@@ -103,7 +114,7 @@ async def test_either_balancer_may_die(client: Client, dead: int) -> None:
         await rung.control("kill", component=name, restart_after_s=-1)
         client.url = endpoints[1 - dead]["url"]  # Fail over as the storefront does.
         await shoppers.until_acknowledged(20)
-    status = await asyncio.to_thread(rung_status, rung.folder)
+    status = await asyncio.to_thread(deployment_status, rung.folder)
     assert any("other balancer" in sentence for sentence in status["meaning"])
     await assert_books_match(client, shoppers.history)
     await rung.control("restart", component=name)
@@ -115,7 +126,7 @@ async def test_app_servers_are_added_while_a_balancer_is_down(client: Client) ->
     await rung.control("scale", role="web", count=3)
     await rung.control("restart", component="balancer2")
     for folder in ("lb", "lb2"):
-        rows = await Runtime(rung.layout.run / folder / "ha.sock").stats()
+        rows = await HaproxyRuntimeClient(rung.layout.run / folder / "ha.sock").stats()
         assert "app3" in {row["svname"] for row in rows}
 
 
@@ -132,7 +143,9 @@ async def test_setup_updates_the_settings_of_a_running_cluster(client: Client) -
     await until_wal_limit_is("2GB")
     ports = [*free_ports(1), urlsplit(rung.admin["agents"]["db2"]).port]
     settings = {"postgresql": {"parameters": {"max_slot_wal_keep_size": "3GB"}}}
-    update_cluster([(LOOPBACK, port) for port in ports], rung.admin["token"], settings)
+    update_cluster_settings(
+        [(LOOPBACK, port) for port in ports], rung.admin["token"], settings
+    )
     await until_wal_limit_is("3GB")
 
 
@@ -149,7 +162,7 @@ async def test_a_stalled_lease_store_does_not_demote_the_primary(
         for member in etcd.values():
             member.send_signal(signal.SIGSTOP)
             stack.callback(member.send_signal, signal.SIGCONT)
-        await asyncio.sleep(1.5 * LEASE_S)
+        await asyncio.sleep(1.5 * LEADER_LEASE_S)
         async with Shoppers(client, accounts) as shoppers:
             await shoppers.until_acknowledged(10)
     await until_healthy(client)
@@ -172,7 +185,7 @@ async def test_a_hung_primary_under_a_live_patroni_is_replaced_and_rejoins(
         postmaster.suspend()
         for child in postmaster.children() if hung == "all processes" else ():
             child.suspend()
-        await asyncio.to_thread(postmaster.wait, 6 * LEASE_S)
+        await asyncio.to_thread(postmaster.wait, 6 * LEADER_LEASE_S)
         await shoppers.until_acknowledged(10)
     await until_healthy(client)
     await assert_books_match(client, shoppers.history)

@@ -15,8 +15,8 @@ from chandlery.central_baseline.db.database import (
     Database,
     ReadRouter,
 )
-from chandlery.central_baseline.operations import rung_status
-from chandlery.central_baseline.servers.patroni import copies_of
+from chandlery.central_baseline.operations import deployment_status
+from chandlery.central_baseline.servers.patroni import fetch_replication_status
 from tests.central_baseline.client import (
     Client,
     UpRung,
@@ -107,14 +107,16 @@ async def until_healthy(client: Client) -> None:
                 quorum = await ask_node(
                     client.rung, at, "SHOW synchronous_standby_names"
                 )
-                told = await copies_of(client.rung.admin["agents"])
+                told = await fetch_replication_status(client.rung.admin["agents"])
                 named = all(node in (quorum or "") for node in NODES if node != at)
                 if named and told is not None and len(told.synchronous) == 2:
                     return
             await asyncio.sleep(0.2)
 
 
-async def test_every_copy_is_asked_by_itself(client: Client) -> None:
+async def test_admin_endpoint_reports_matching_order_digests_for_all_nodes(
+    client: Client,
+) -> None:
     await client.buy((await client.provision())[0])
     deadline_s = time.monotonic() + 20
     while True:
@@ -132,7 +134,9 @@ async def test_every_copy_is_asked_by_itself(client: Client) -> None:
     assert found == {(told["primary"]["orders"], told["primary"]["digest"])}
 
 
-async def test_the_descriptor_names_every_node_and_the_rule(client: Client) -> None:
+async def test_descriptor_lists_every_database_node_and_the_durability_rule(
+    client: Client,
+) -> None:
     rung = client.rung
     descriptor = rung.descriptor
     by_role = [c["name"] for c in descriptor["components"] if c["role"] == "database"]
@@ -148,7 +152,9 @@ async def test_the_descriptor_names_every_node_and_the_rule(client: Client) -> N
     )
 
 
-async def test_a_database_that_its_agent_started_is_told_of(client: Client) -> None:
+async def test_component_pids_include_postgres_started_by_patroni(
+    client: Client,
+) -> None:
     """PostgreSQL is no longer the agent's child, but fault injection needs its pid."""
     for name in ("db1", "db2", "db3"):
         pids = (await client.rung.component(name))["pids"]
@@ -156,7 +162,7 @@ async def test_a_database_that_its_agent_started_is_told_of(client: Client) -> N
         assert "postgres" in programs
 
 
-async def test_the_cluster_keeps_the_settings_that_lose_nothing(client: Client) -> None:
+async def test_patroni_cluster_uses_strict_quorum_replication(client: Client) -> None:
     for agent in client.rung.admin["agents"].values():
         kept = (await client.ask("GET", f"{agent}/config")).body
         assert kept["synchronous_mode"] == "quorum"
@@ -165,7 +171,7 @@ async def test_the_cluster_keeps_the_settings_that_lose_nothing(client: Client) 
         assert kept["ttl"] == 20
 
 
-async def test_no_order_is_lost_when_postgres_of_the_primary_dies(
+async def test_no_order_is_lost_when_the_primary_postgres_process_dies(
     client: Client,
 ) -> None:
     tokens = await client.provision(6)
@@ -183,7 +189,7 @@ async def test_no_order_is_lost_when_postgres_of_the_primary_dies(
 
 
 @pytest.mark.long
-async def test_no_order_is_lost_when_the_primary_s_node_dies(
+async def test_no_order_is_lost_when_the_primary_node_dies(
     client: Client,
 ) -> None:
     tokens = await client.provision(6)
@@ -202,7 +208,7 @@ async def test_no_order_is_lost_when_the_primary_s_node_dies(
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-async def test_two_dead_nodes_stop_every_purchase_until_one_is_back(
+async def test_two_dead_nodes_block_purchases_until_one_restarts(
     client: Client,
 ) -> None:
     """The old primary returns while its successor is down. It lacks the successor's
@@ -220,7 +226,7 @@ async def test_two_dead_nodes_stop_every_purchase_until_one_is_back(
         await client.rung.control("kill", component=second, restart_after_s=-1)
         told = await client.buy(tokens[0], price=price)
         assert told.status == 503
-        said = await asyncio.to_thread(rung_status, client.rung.folder)
+        said = await asyncio.to_thread(deployment_status, client.rung.folder)
         assert "1 of 3 database nodes" in said["meaning"][0]
         await client.rung.control("restart", component=first)
         await shoppers.until_acknowledged(10)
@@ -232,7 +238,7 @@ async def test_two_dead_nodes_stop_every_purchase_until_one_is_back(
 
 
 @pytest.mark.long
-async def test_a_paused_primary_never_makes_two(client: Client) -> None:
+async def test_paused_primary_does_not_cause_split_brain(client: Client) -> None:
     tokens = await client.provision(4)
     before = await primary(client.rung)
     async with Shoppers(client, tokens) as shoppers:
@@ -247,7 +253,9 @@ async def test_a_paused_primary_never_makes_two(client: Client) -> None:
 
 
 @pytest.mark.long
-async def test_a_dead_standby_costs_no_acknowledgement(client: Client) -> None:
+async def test_killing_a_standby_fails_no_read_and_loses_no_order(
+    client: Client,
+) -> None:
     tokens = await client.provision(4)
     at = await primary(client.rung)
     standby = next(node for node in NODES if node != at)
@@ -260,7 +268,7 @@ async def test_a_dead_standby_costs_no_acknowledgement(client: Client) -> None:
     await assert_books_match(client, shoppers.history)
 
 
-async def test_writers_read_what_they_wrote_and_others_soon(client: Client) -> None:
+async def test_writers_read_their_own_writes_with_replicas(client: Client) -> None:
     writer, other = await client.provision(2)
     for number in range(20):
         body = {"delivery": f"0x{number:02x}"}
@@ -292,22 +300,22 @@ async def test_reads_are_answered_by_standbys(client: Client) -> None:
             now = [await ask_node(client.rung, node, count) for node in standbys]
 
 
-async def test_a_standby_that_is_taken_for_the_primary_is_none(client: Client) -> None:
+async def test_standby_is_not_mistaken_for_the_primary(client: Client) -> None:
     """A balancer may still route to the node that was primary a moment ago."""
     at = await primary(client.rung)
     places = dsns(client.rung)
     standby = next(place for node, place in places.items() if node != at)
     reads = ReadRouter(Database(standby, 1, "test"), [Database(places[at], 1, "test")])
     try:
-        await reads.look()
-        assert reads.is_dark
+        await reads.check_replicas()
+        assert reads.has_no_readable_node
     finally:
         await reads.close()
 
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-async def test_one_standby_cut_off_costs_nothing_and_both_stop_every_purchase(
+async def test_purchases_continue_with_one_paused_standby_but_not_two(
     client: Client,
 ) -> None:
     """To its peers, a paused node looks like a partition: connections stay open but
@@ -354,7 +362,7 @@ async def assert_shown_until_it_only_reads(client: Client, node: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-async def test_twenty_dead_primaries_lose_and_double_nothing(client: Client) -> None:
+async def test_twenty_failovers_lose_and_duplicate_no_orders(client: Client) -> None:
     tokens = await client.provision(6)
     dice = random.Random(20)
     outages = []
@@ -372,7 +380,7 @@ async def test_twenty_dead_primaries_lose_and_double_nothing(client: Client) -> 
 
 
 @pytest.mark.long
-async def test_a_cancelled_wait_then_a_retry_then_a_failover_loses_nothing(
+async def test_order_retried_after_cancelled_commit_wait_survives_failover(
     client: Client,
 ) -> None:
     token = (await client.provision())[0]

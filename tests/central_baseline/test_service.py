@@ -17,12 +17,16 @@ from chandlery.central_baseline.composition.service import (
     service_environment,
     startup_lock,
 )
-from chandlery.central_baseline.config import Layout, Settings, service_words
+from chandlery.central_baseline.config import (
+    DeploymentSettings,
+    DirectoryLayout,
+    service_words,
+)
 from chandlery.central_baseline.errors import StartError, UsageError
 from chandlery.common.ports import LOOPBACK, free_ports
-from chandlery.common.processes.children import Processes
-from chandlery.common.processes.meter import Meter
-from chandlery.common.processes.supervisor import leftovers
+from chandlery.common.processes.children import ProcessManager
+from chandlery.common.processes.meter import ResourceMeter
+from chandlery.common.processes.supervisor import find_leftover_pids
 from tests.central_baseline.client import Client, UpRung, client_of
 
 HERE = Path(__file__).parent
@@ -50,7 +54,9 @@ def test_unusable_service_settings_are_refused_with_the_reason(
     rung: str, options: dict[str, Any], reason: str
 ) -> None:
     with pytest.raises(UsageError, match=reason) as raised:
-        Settings(rung, Path("unused"), **{"service": "serve", **options}).check()
+        DeploymentSettings(
+            rung, Path("unused"), **{"service": "serve", **options}
+        ).validate()
     assert PASSWORD not in str(raised.value)
 
 
@@ -81,12 +87,12 @@ async def start_error(folder: Path, command: str, timeout_s: float = 60) -> str:
     )
     process.start_timeout_s = timeout_s
     component = ServiceComponent("app1", "web", [process], None, PASSWORD)
-    meter = Meter(str(folder))
-    with Processes(meter.on_death) as processes:
+    meter = ResourceMeter(str(folder))
+    with ProcessManager(meter.on_process_exit) as processes:
         component.attach(processes, meter)
         with pytest.raises(StartError) as raised:
             await component.start()
-    assert leftovers(folder) == []
+    assert find_leftover_pids(folder) == []
     return str(raised.value)
 
 
@@ -119,13 +125,15 @@ class TestReplicatedService:
     def rung(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpRung]:
         folder = tmp_path_factory.mktemp("service")
         command = "python probe_service.py {port}"
-        settings = Settings("redundant", folder, service=command, service_dir=str(HERE))
+        settings = DeploymentSettings(
+            "redundant", folder, service=command, service_dir=str(HERE)
+        )
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("PGAPPNAME", "another application")
-            daemon.up(settings, UP_TIMEOUT_S)
+            daemon.start_daemon(settings, UP_TIMEOUT_S)
         yield UpRung("redundant", folder)
-        daemon.down(folder)
-        assert leftovers(folder) == []
+        daemon.stop_deployment(folder)
+        assert find_leftover_pids(folder) == []
 
     @pytest.fixture
     async def client(self, rung: UpRung) -> AsyncIterator[Client]:
@@ -185,7 +193,7 @@ class TestReplicatedService:
 
     def test_commands_of_the_shop_are_refused(self, rung: UpRung) -> None:
         with pytest.raises(UsageError, match="needs the shop"):
-            operations.code_for(rung.folder, "anybody")
+            operations.request_reset_code(rung.folder, "anybody")
 
     async def test_database_url_follows_a_new_primary(self, client: Client) -> None:
         assert (await client.ask("POST", "/record/before")).status == 200
@@ -206,8 +214,10 @@ def test_crash_in_a_topology_stops_everything_and_hides_the_password(
 ) -> None:
     command = "sh -c 'echo cannot use $DATABASE_URL; exit 1'"
     with pytest.raises(StartError, match="cannot use postgresql") as raised:
-        daemon.up(Settings("horizontal", tmp_path, service=command), UP_TIMEOUT_S)
-    layout = Layout(tmp_path)
+        daemon.start_daemon(
+            DeploymentSettings("horizontal", tmp_path, service=command), UP_TIMEOUT_S
+        )
+    layout = DirectoryLayout(tmp_path)
     output = str(raised.value) + layout.log("supervisor").read_text()
     assert layout.secrets().shop not in output
-    assert leftovers(tmp_path) == []
+    assert find_leftover_pids(tmp_path) == []

@@ -18,7 +18,7 @@ from tests.central_baseline.load import Shoppers, assert_books_match
 def rung(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpRung]:
     folder = tmp_path_factory.mktemp("single")
     yield up(folder, "single")
-    daemon.down(folder)
+    daemon.stop_deployment(folder)
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ async def client(rung: UpRung) -> AsyncIterator[Client]:
         yield found
 
 
-async def test_the_descriptor_names_one_failure_unit(rung: UpRung) -> None:
+async def test_single_topology_descriptor_lists_one_component(rung: UpRung) -> None:
     descriptor = rung.descriptor
     assert descriptor["schema"] == 1
     assert (descriptor["world"], descriptor["rung"]) == ("central", "single")
@@ -36,7 +36,7 @@ async def test_the_descriptor_names_one_failure_unit(rung: UpRung) -> None:
     assert "fsync" in descriptor["durability"]
 
 
-async def test_kill_9_takes_web_and_database_down_together_and_what_they_used_counts(
+async def test_kill_9_stops_web_and_database_and_keeps_their_usage_totals(
     client: Client,
 ) -> None:
     entry = await client.rung.component("server")
@@ -70,7 +70,7 @@ async def test_no_acknowledged_order_is_lost_by_kill_9(client: Client) -> None:
     await assert_books_match(client, shoppers.history)
 
 
-def test_orders_outlive_down_and_up(rung: UpRung) -> None:
+def test_orders_persist_across_down_and_up(rung: UpRung) -> None:
     async def buy_one() -> tuple[str, dict[str, object]]:
         async with client_of(rung) as client:
             token = (await client.provision())[0]
@@ -83,6 +83,6 @@ def test_orders_outlive_down_and_up(rung: UpRung) -> None:
             return (await client.ask("GET", f"/api/orders/{number}", token=token)).body
 
     token, bought = asyncio.run(buy_one())
-    assert daemon.down(rung.folder) == ["server"]
+    assert daemon.stop_deployment(rung.folder) == ["server"]
     up(rung.folder, "single")
     assert asyncio.run(look_up(token, bought["id"])) == bought

@@ -11,7 +11,7 @@ import asyncpg
 import pytest
 
 from chandlery.central_baseline import daemon
-from chandlery.central_baseline.config import Settings
+from chandlery.central_baseline.config import DeploymentSettings
 from tests.central_baseline.client import UpRung, client_of
 from tests.central_baseline.conftest import UP_TIMEOUT_S
 from tests.central_baseline.load import Shoppers, assert_books_match
@@ -21,10 +21,10 @@ from tests.central_baseline.web_shop import superuser_dsn
 @pytest.fixture
 def rung(tmp_path: Path) -> Iterator[UpRung]:
     folder = tmp_path / "surge"
-    settings = Settings("horizontal", folder, servers=1, autoscale=3)
-    daemon.up(settings, UP_TIMEOUT_S)
+    settings = DeploymentSettings("horizontal", folder, servers=1, autoscale=3)
+    daemon.start_daemon(settings, UP_TIMEOUT_S)
     yield UpRung("horizontal", folder)
-    daemon.down(folder)
+    daemon.stop_deployment(folder)
 
 
 async def make_commits_slow(rung: UpRung) -> None:
@@ -52,7 +52,9 @@ async def until_servers(rung: UpRung, count: int) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-async def test_a_surge_is_served_and_paid_for(rung: UpRung) -> None:
+async def test_autoscaler_scales_out_and_in_and_logs_server_seconds(
+    rung: UpRung,
+) -> None:
     async with client_of(rung) as client:
         tokens = await client.provision(24)
         await make_commits_slow(rung)

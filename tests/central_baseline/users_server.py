@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from chandlery.central_baseline.manifests.container import works
+from chandlery.central_baseline.manifests.container import run_health_check
 from chandlery.central_baseline.servers.binaries import server_account
 from chandlery.common.ports import LOOPBACK, free_ports
 from tests import programs
@@ -43,7 +43,7 @@ def running(
     """Run a program as a non-root user, with its output in the folder's `log`."""
     account = server_account(Path(str(argv[0])))
     for path in (folder, *folder.iterdir()):
-        account.own(path)
+        account.take_ownership(path)
     with (folder / "log").open("ab") as log:
         process = subprocess.Popen(
             [*account.prefix, *map(str, argv)],
@@ -99,5 +99,5 @@ def pgbouncer(
     (folder / "pgbouncer.ini").write_text("\n".join(lines))
     program, environment = programs.pgbouncer()
     with running(folder, program, "pgbouncer.ini", **environment):
-        wait_for(lambda: works("tcp", LOOPBACK, pooled.port), folder)
+        wait_for(lambda: run_health_check("tcp", LOOPBACK, pooled.port), folder)
         yield pooled

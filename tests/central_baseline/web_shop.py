@@ -12,9 +12,9 @@ from urllib.parse import urlsplit
 
 import asyncpg
 
-from chandlery.central_baseline.config import Layout
+from chandlery.central_baseline.config import DirectoryLayout
 from chandlery.central_baseline.servers.postgres import SUPERUSER
-from chandlery.shop_contract.conformance import Ability, Handle, OrderView
+from chandlery.shop_contract.conformance import OrderId, OrderView, ShopCapability
 from chandlery.shop_contract.rules import (
     Action,
     Design,
@@ -41,7 +41,7 @@ UPDATE shop_state SET catalogue_version = 0, paused = false,
 class WebShop:
     """A ShopAdapter over HTTP."""
 
-    abilities = frozenset(Ability)
+    abilities = frozenset(ShopCapability)
 
     def __init__(self, rung: UpRung, run: Any) -> None:
         """`run` is a function that runs a coroutine to completion."""
@@ -56,15 +56,15 @@ class WebShop:
 
     def place(
         self, buyer: str, request: OrderRequest, payment: int
-    ) -> Handle | Rejected:
+    ) -> OrderId | Rejected:
         return self._place(buyer, request, {"payment": str(payment)})
 
-    def place_unpaid(self, buyer: str, request: OrderRequest) -> Handle | Rejected:
+    def place_unpaid(self, buyer: str, request: OrderRequest) -> OrderId | Rejected:
         return self._place(buyer, request, {})
 
     def place_batch(
         self, buyer: str, requests: Sequence[OrderRequest], payment: int
-    ) -> list[Handle] | Rejected:
+    ) -> list[OrderId] | Rejected:
         entries = [_order(request) for request in requests]
         body = {"orders": entries, "payment": str(payment)}
         answer = self._ask(buyer, "POST", "/api/batches", body)
@@ -74,12 +74,14 @@ class WebShop:
             return Rejected(Reason.ALREADY_PLACED)
         return [int(order["id"]) for order in answer["orders"]]
 
-    def pay(self, buyer: str, order: Handle, amount: int) -> Rejected | None:
+    def pay(self, buyer: str, order: OrderId, amount: int) -> Rejected | None:
         return self._do(
             buyer, "POST", f"/api/orders/{order}/pay", {"amount": str(amount)}
         )
 
-    def redirect(self, account: str, order: Handle, delivery: bytes) -> Rejected | None:
+    def redirect(
+        self, account: str, order: OrderId, delivery: bytes
+    ) -> Rejected | None:
         body = {"delivery": "0x" + delivery.hex()}
         return self._do(account, "POST", f"/api/orders/{order}/redirect", body)
 
@@ -91,7 +93,7 @@ class WebShop:
         answer = self._ask(account, "POST", "/api/withdraw")
         return answer if isinstance(answer, Rejected) else int(answer["amount"])
 
-    def act(self, account: str, action: Action, order: Handle) -> Rejected | None:
+    def act(self, account: str, action: Action, order: OrderId) -> Rejected | None:
         return self._do(account, "POST", f"/api/orders/{order}/{action.value}")
 
     def add_option(self, account: str, kind: OptionKind, name: str) -> Rejected | None:
@@ -128,7 +130,7 @@ class WebShop:
     def accept_ownership(self, account: str) -> Rejected | None:
         return self._do(account, "POST", "/api/ownership/accept")
 
-    def order(self, order: Handle) -> OrderView:
+    def order(self, order: OrderId) -> OrderView:
         # Read as the auditor, because the shop's owner may change.
         [seen] = self._audit(f"/admin/orders?after={int(order) - 1}&limit=1")["orders"]
         design = seen["design"]
@@ -163,7 +165,7 @@ class WebShop:
     def escrowed(self) -> int:
         return int(self._audit("/admin/ledger")["escrow"])
 
-    def unknown_order(self) -> Handle:
+    def unknown_order(self) -> OrderId:
         return 2**40
 
     def now_s(self) -> int:
@@ -185,7 +187,7 @@ class WebShop:
 
     def _place(
         self, buyer: str, request: OrderRequest, more: dict[str, str]
-    ) -> Handle | Rejected:
+    ) -> OrderId | Rejected:
         body = {**_order(request), **more}
         answer = self._ask(buyer, "POST", "/api/orders", body)
         if isinstance(answer, Rejected):
@@ -239,7 +241,7 @@ class WebShop:
         return rows
 
 
-def superuser_dsn(layout: Layout, auditor_dsn: str) -> str:
+def superuser_dsn(layout: DirectoryLayout, auditor_dsn: str) -> str:
     """Return the superuser's connection string, built from the topology's secrets."""
     place = auditor_dsn.rpartition("@")[2]
     return f"postgresql://{SUPERUSER}:{layout.secrets().superuser}@{place}"

@@ -95,12 +95,14 @@ def urls() -> Iterator[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("name", SEQUENCES)
-def test_a_sequence_has_the_answers_of_anvil(urls: tuple[str, str], name: str) -> None:
+def test_fixed_request_sequence_gets_the_same_responses_as_anvil(
+    urls: tuple[str, str], name: str
+) -> None:
     assert differences(urls, SEQUENCES[name]) == []
 
 
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
-def test_a_random_sequence_has_the_answers_of_anvil(
+def test_random_request_sequence_gets_the_same_responses_as_anvil(
     urls: tuple[str, str], seed: int
 ) -> None:
     assert differences(urls, sequence(seed))[:1] == []

@@ -91,7 +91,7 @@ def shop(url: str) -> str:
     return str(receipt["contractAddress"])
 
 
-def test_cast_sends_calls_and_reads(url: str, shop: str) -> None:
+def test_cast_can_send_transactions_call_and_read_blocks(url: str, shop: str) -> None:
     at = ("--rpc-url", url)
     key = ("--private-key", KEYS[0])
     add = (shop, "add_option(uint256,string)", "0", "pillar")
@@ -116,7 +116,7 @@ def test_cast_sends_calls_and_reads(url: str, shop: str) -> None:
     assert raw.startswith("0x02")
 
 
-def test_cast_says_why_a_call_reverts(url: str, shop: str) -> None:
+def test_cast_shows_the_revert_reason(url: str, shop: str) -> None:
     paused = (shop, "set_paused(bool)", "true")
     at = ("--rpc-url", url)
     said = run("cast", "call", *at, "--from", STRANGER, *paused, code=1)
@@ -136,7 +136,7 @@ def configure_forge(folder: Path) -> None:
 
 
 @pytest.mark.needs("forge", "foundry")
-def test_forge_creates_and_runs_a_script(url: str, tmp_path: Path) -> None:
+def test_forge_deploys_a_contract_and_runs_a_script(url: str, tmp_path: Path) -> None:
     configure_forge(tmp_path)
     for folder, name, text in (
         ("src", "Counter.sol", COUNTER),

@@ -56,7 +56,7 @@ def run_ape(folder: Path, url: str) -> None:
 
 
 @pytest.mark.needs("ape")
-def test_its_flows_hold_on_the_dev_chain(tmp_path: Path) -> None:
+def test_ape_workflows_pass_on_the_dev_chain(tmp_path: Path) -> None:
     with dev_process("--compat", "anvil") as url:
         run_ape(tmp_path, url)
 
@@ -92,12 +92,12 @@ def run_flows(url: str, kind: str, home: Path) -> None:
     assert "flows held" in ended.stdout
 
 
-def test_its_flows_hold_on_the_dev_chain_for_titanoboa(tmp_path: Path) -> None:
+def test_titanoboa_workflows_pass_on_the_dev_chain(tmp_path: Path) -> None:
     with dev_process() as url:
         run_flows(url, "dev", tmp_path)
 
 
-def test_its_flows_hold_on_validators(
+def test_titanoboa_workflows_pass_on_a_validator_network(
     request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     url = request.getfixturevalue("qbft_network").nodes[0].url
@@ -144,7 +144,7 @@ def client(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[[str, str
     return run
 
 
-def test_a_client_runs_its_flows_on_the_dev_chain(
+def test_javascript_client_workflows_pass_on_the_dev_chain(
     client: Callable[[str, str], str], request: pytest.FixtureRequest
 ) -> None:
     is_hardhat = request.node.callspec.params["client"].startswith("hardhat")
@@ -153,7 +153,7 @@ def test_a_client_runs_its_flows_on_the_dev_chain(
 
 
 @pytest.mark.qbft(validators=4)
-def test_a_client_runs_its_flows_on_validators(
+def test_javascript_client_workflows_pass_on_a_validator_network(
     client: Callable[[str, str], str], request: pytest.FixtureRequest
 ) -> None:
     network: QbftNetwork = request.getfixturevalue("qbft_network")

@@ -58,7 +58,7 @@ def transfer(nonce: int, chain_id: int) -> Any:
     return SENDER.sign_transaction(fields).raw_transaction
 
 
-def test_contracts_events_filters_batches_and_reverts(url: str) -> None:
+def test_web3_handles_contracts_events_filters_batches_and_reverts(url: str) -> None:
     w3 = signing(url)
     artifact = load_artifact()
 
@@ -105,7 +105,7 @@ def dev_url() -> Iterator[str]:
         yield url
 
 
-def test_a_waiting_transaction_is_modified_replaced_and_traced(dev_url: str) -> None:
+def test_web3_can_modify_replace_and_trace_a_pending_transaction(dev_url: str) -> None:
     w3 = Web3(Web3.HTTPProvider(dev_url))
     w3.eth.default_account = OWNER.address
     w3.provider.make_request("evm_setAutomine", [False])  # type: ignore[arg-type]
@@ -124,7 +124,7 @@ def test_a_waiting_transaction_is_modified_replaced_and_traced(dev_url: str) -> 
     assert row["action"]["value"] == 3
 
 
-def test_what_the_simulation_says_is_what_happens(url: str) -> None:
+def test_simulated_transfer_matches_the_mined_transaction(url: str) -> None:
     w3 = signing(url)
     call = {"from": OWNER.address, "to": TO, "value": hex(5)}
     request: Any = {"blockStateCalls": [{"calls": [call]}], "traceTransfers": True}
@@ -136,14 +136,14 @@ def test_what_the_simulation_says_is_what_happens(url: str) -> None:
     assert int(simulated["logs"][0]["data"], 16) == 5
 
 
-async def test_many_at_once_without_blocking(url: str) -> None:
+async def test_async_web3_completes_many_concurrent_requests(url: str) -> None:
     w3 = AsyncWeb3(AsyncHTTPProvider(url))
     asked = (w3.eth.get_balance(OWNER.address) for _ in range(MANY))
     assert len(set(await asyncio.gather(*asked))) == 1
     await w3.provider.disconnect()
 
 
-async def test_subscriptions_and_requests_on_one_websocket(url: str) -> None:
+async def test_subscriptions_and_requests_share_one_websocket(url: str) -> None:
     async with AsyncWeb3(WebSocketProvider(websocket_of(url))) as w3:
         heads = await w3.eth.subscribe("newHeads")
         pending = await w3.eth.subscribe("newPendingTransactions")

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from chandlery.common.commands import Parser, table_lines
+from chandlery.common.commands import Parser, format_table_lines
 
 
 def parser() -> Parser:
@@ -66,7 +66,9 @@ def parse(*words: str) -> object:
         (("--seconds=-2.",), -2.0),
     ],
 )
-def test_a_number_is_what_was_written(words: tuple[str, ...], value: float) -> None:
+def test_valid_number_arguments_parse_to_their_value(
+    words: tuple[str, ...], value: float
+) -> None:
     assert parse(*words) == value
 
 
@@ -87,7 +89,7 @@ def test_a_number_is_what_was_written(words: tuple[str, ...], value: float) -> N
         (("--xyz", "4"), "unrecognized arguments: --xyz"),
     ],
 )
-def test_what_is_none_is_refused_with_the_right_form(
+def test_invalid_number_argument_error_shows_the_expected_format(
     words: tuple[str, ...], said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as ended:
@@ -98,4 +100,4 @@ def test_what_is_none_is_refused_with_the_right_form(
 
 def test_columns_of_a_table_are_as_wide_as_their_content() -> None:
     rows = [("node", "height"), ("a", 7), ("node12", "-")]
-    assert table_lines(rows) == ["node    height", "a       7", "node12  -"]
+    assert format_table_lines(rows) == ["node    height", "a       7", "node12  -"]

@@ -14,9 +14,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from chandlery.common.documents import (
-    Unreadable,
+    UnreadableInputError,
     did_you_mean,
-    is_deeper,
+    exceeds_nesting_depth,
     parse_json,
     parse_toml,
     read_json,
@@ -38,16 +38,20 @@ TEXT = "name = 'Café'\r\nprice = 3\r\n"
     ],
     ids=["utf-8", "utf-8 marked", "utf-16", "utf-16 big", "utf-32"],
 )
-def test_what_editors_save_is_the_same_file(data: bytes, tmp_path: Path) -> None:
+def test_toml_file_parses_the_same_in_all_editor_encodings(
+    data: bytes, tmp_path: Path
+) -> None:
     path = tmp_path / "settings.toml"
     path.write_bytes(data)
     assert read_toml(path) == {"name": "Café", "price": 3}
 
 
-def test_an_old_code_page_is_refused_by_file_and_line_alone(tmp_path: Path) -> None:
+def test_non_utf8_file_error_names_file_and_line_but_not_content(
+    tmp_path: Path,
+) -> None:
     path = tmp_path / "accounts.json"
     path.write_bytes('["plain",\n"Andr\xe9 hunter2"]'.encode("cp1252"))
-    with pytest.raises(Unreadable) as caught:
+    with pytest.raises(UnreadableInputError) as caught:
         read_json(path)
     assert "accounts.json is not UTF-8 (line 2;" in str(caught.value)
     assert "hunter2" not in str(caught.value)
@@ -55,17 +59,17 @@ def test_an_old_code_page_is_refused_by_file_and_line_alone(tmp_path: Path) -> N
     assert caught.value.__suppress_context__
 
 
-def test_unmarked_utf_16_is_named(tmp_path: Path) -> None:
+def test_utf_16_without_bom_is_identified_in_the_error(tmp_path: Path) -> None:
     path = tmp_path / "notes.txt"
     path.write_bytes("plain".encode("utf-16-le"))
-    with pytest.raises(Unreadable, match="without a byte-order mark"):
+    with pytest.raises(UnreadableInputError, match="without a byte-order mark"):
         read_text(path)
 
 
-def test_a_file_beyond_its_limit_is_not_read(tmp_path: Path) -> None:
+def test_file_above_the_size_limit_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "large.txt"
     path.write_bytes(b"x" * 11)
-    with pytest.raises(Unreadable, match="larger than 10 bytes"):
+    with pytest.raises(UnreadableInputError, match="larger than 10 bytes"):
         read_text(path, most=10)
     assert read_text(path, most=11) == "x" * 11
 
@@ -83,34 +87,34 @@ def test_a_file_beyond_its_limit_is_not_read(tmp_path: Path) -> None:
         ("[" + "9" * 5000 + "]", "not valid JSON"),
     ],
 )
-def test_json_that_is_none_is_refused_with_its_cause(text: str, cause: str) -> None:
+def test_invalid_json_is_rejected_with_its_cause(text: str, cause: str) -> None:
     # py-evm and the compiler raise the recursion limit, and the parser recurses in C.
     before = sys.getrecursionlimit()
     sys.setrecursionlimit(200_000)
     try:
-        with pytest.raises(Unreadable) as caught:
+        with pytest.raises(UnreadableInputError) as caught:
             parse_json(text, "a file")
     finally:
         sys.setrecursionlimit(before)
     assert re.search(cause, str(caught.value))
 
 
-def test_a_name_is_found_twice_among_many_without_comparing_all() -> None:
+def test_duplicate_key_is_detected_in_a_very_large_object() -> None:
     names = ",".join(f'"{number}":0' for number in range(300_000))
-    with pytest.raises(Unreadable, match="twice"):
+    with pytest.raises(UnreadableInputError, match="twice"):
         parse_json("{" + names + ',"299999":0}', "it")
 
 
-def test_a_repeated_name_that_may_be_a_secret_is_not_said() -> None:
-    with pytest.raises(Unreadable) as caught:
+def test_duplicate_key_that_may_be_secret_is_not_shown() -> None:
+    with pytest.raises(UnreadableInputError) as caught:
         parse_json('{"0xac09": 1, "0xac09": 2}', "a file")
     assert "ac09" not in str(caught.value)
 
 
-def test_toml_is_bounded_as_well() -> None:
-    with pytest.raises(Unreadable, match="line 1"):
+def test_invalid_or_too_deeply_nested_toml_is_rejected() -> None:
+    with pytest.raises(UnreadableInputError, match="line 1"):
         parse_toml("a = \nb = 1", "a file")
-    with pytest.raises(Unreadable, match="at most 64 levels"):
+    with pytest.raises(UnreadableInputError, match="at most 64 levels"):
         parse_toml("a = " + "[" * 5_000 + "]" * 5_000, "a file")
 
 
@@ -126,29 +130,31 @@ DOCUMENTS = st.recursive(
 
 @given(DOCUMENTS)
 @pytest.mark.slow
-def test_every_document_comes_back_as_it_was(document: object) -> None:
+def test_any_json_document_round_trips_unchanged(document: object) -> None:
     assert parse_json(json.dumps(document), "it") == document
 
 
 @given(DOCUMENTS, st.integers(0, 6))
-def test_depth_is_what_a_recursive_count_finds(document: object, depth: int) -> None:
+def test_nesting_depth_check_matches_a_recursive_count(
+    document: object, depth: int
+) -> None:
     def count(value: object) -> int:
         if not isinstance(value, list | dict):
             return 0
         inner = value.values() if isinstance(value, dict) else value
         return 1 + max(map(count, inner), default=0)
 
-    assert is_deeper(document, depth) == (count(document) > depth)
+    assert exceeds_nesting_depth(document, depth) == (count(document) > depth)
 
 
 @given(st.binary(max_size=40))
-def test_no_bytes_do_anything_but_parse_or_be_refused(data: bytes) -> None:
-    with contextlib.suppress(Unreadable):
+def test_arbitrary_bytes_either_parse_or_raise_the_input_error(data: bytes) -> None:
+    with contextlib.suppress(UnreadableInputError):
         parse_json(data, "it")
 
 
 @pytest.mark.parametrize("blank", ["\u00a0", "\u202f", "\u200b", "\u3000"])
-def test_blanks_of_a_web_page_are_blanks_and_stay_in_quotes(blank: str) -> None:
+def test_unicode_spaces_count_as_whitespace_outside_quotes(blank: str) -> None:
     wanted = {"size": 3, "text": f"a{blank}b"}
     toml = f'size{blank}= 3 # a{blank}b\ntext ={blank}"a{blank}b"\n'
     assert parse_toml(toml, "f") == wanted
@@ -156,16 +162,16 @@ def test_blanks_of_a_web_page_are_blanks_and_stay_in_quotes(blank: str) -> None:
     assert parse_json(f'{{{blank}"size": 3,{blank}"text": "a{blank}b"}}', "f") == wanted
 
 
-def test_typographic_quotes_are_named() -> None:
+def test_typographic_quotes_are_identified_in_the_error() -> None:
     for parse, text in (
         (parse_toml, "a = 1\nb = \u201cx\u201d"),
         (parse_json, "\n\u201cx\u201d"),
     ):
-        with pytest.raises(Unreadable, match=r"line 2 .*typographic \u201c"):
+        with pytest.raises(UnreadableInputError, match=r"line 2 .*typographic \u201c"):
             parse(text, "f")
 
 
-def test_the_nearest_name_is_offered() -> None:
+def test_did_you_mean_suggests_the_closest_name() -> None:
     known = ["validator", "server", "database"]
     assert did_you_mean("validater", known) == "did you mean 'validator'?"
     assert did_you_mean("Server", known) == "did you mean 'server'?"

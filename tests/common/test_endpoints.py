@@ -10,24 +10,24 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 from web3 import HTTPProvider, Web3
 
-from chandlery.common.documents import Unreadable
+from chandlery.common.documents import UnreadableInputError
 from chandlery.common.endpoints import (
-    PAST_PROXIES,
-    endpoint_url,
-    is_near,
+    NO_PROXY_KWARGS,
+    build_json_request,
+    is_private_host,
+    local_url,
     open_url,
-    post,
-    url_here,
+    parse_endpoint_url,
 )
 from tests.common.wording import mentions
 
 
-def test_user_and_password_become_the_header_that_they_mean() -> None:
-    request = post("https://me:p%40ss@node.example:81/v3/key?a=1", b"{}")
+def test_url_credentials_become_a_basic_auth_header() -> None:
+    request = build_json_request("https://me:p%40ss@node.example:81/v3/key?a=1", b"{}")
     assert request.full_url == "https://node.example:81/v3/key?a=1"
     assert request.host == "node.example:81"
     assert request.unredirected_hdrs == {"Authorization": "Basic bWU6cEBzcw=="}
-    assert post("http://node.example", b"{}").unredirected_hdrs == {}
+    assert build_json_request("http://node.example", b"{}").unredirected_hdrs == {}
 
 
 @pytest.mark.parametrize(
@@ -38,8 +38,8 @@ def test_user_and_password_become_the_header_that_they_mean() -> None:
         ("http://me:Pass@[::1]:8545/", "http://me:Pass@[::1]:8545/"),
     ],
 )
-def test_an_address_is_taken_as_it_is_pasted(text: str, url: str) -> None:
-    assert endpoint_url(text) == url
+def test_pasted_endpoint_is_normalized_to_a_url(text: str, url: str) -> None:
+    assert parse_endpoint_url(text) == url
 
 
 @pytest.mark.parametrize(
@@ -61,11 +61,11 @@ def test_an_address_is_taken_as_it_is_pasted(text: str, url: str) -> None:
         ("http://[hunter2", "http://HOST:PORT"),
     ],
 )
-def test_what_is_no_endpoint_is_refused_with_the_nearest_form(
+def test_invalid_endpoint_is_rejected_with_a_suggested_form(
     text: str, nearest: str
 ) -> None:
-    with pytest.raises(Unreadable) as caught:
-        endpoint_url(text)
+    with pytest.raises(UnreadableInputError) as caught:
+        parse_endpoint_url(text)
     said = str(caught.value)
     assert mentions(said, "endpoint", f"like {nearest}")
     assert "hunter" not in said
@@ -82,9 +82,9 @@ def test_what_is_no_endpoint_is_refused_with_the_nearest_form(
         ("::", "http://[::1]:8545"),
     ],
 )
-def test_the_url_of_a_listening_server_can_be_opened_here(host: str, url: str) -> None:
-    assert url_here(host, 8545) == url
-    assert endpoint_url(url) == url
+def test_listen_address_converts_to_a_valid_local_url(host: str, url: str) -> None:
+    assert local_url(host, 8545) == url
+    assert parse_endpoint_url(url) == url
 
 
 class Named(HTTPServer):
@@ -138,22 +138,22 @@ def proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 
 @pytest.mark.usefixtures("proxy")
-def test_this_machine_is_asked_past_the_proxy_and_the_outside_through_it(
+def test_proxy_is_bypassed_for_local_hosts_only(
     node: str,
 ) -> None:
     for url in (node, node.replace("127.0.0.1", "localhost")):
-        with open_url(post(url, b"{}"), 10) as answer:
+        with open_url(build_json_request(url, b"{}"), 10) as answer:
             assert b"node" in answer.read()
     # The fake proxy answers for external hosts, so no network is needed.
-    with open_url(post("http://node.example.com", b"{}"), 10) as answer:
+    with open_url(build_json_request("http://node.example.com", b"{}"), 10) as answer:
         assert b"proxy" in answer.read()
-    with urllib.request.urlopen(post(node, b"{}"), timeout=10) as answer:
+    with urllib.request.urlopen(build_json_request(node, b"{}"), timeout=10) as answer:
         assert b"proxy" in answer.read(), "else this shows nothing"
 
 
 @pytest.mark.usefixtures("proxy")
-def test_web3_reaches_a_node_of_this_machine_past_the_proxy(node: str) -> None:
-    client = Web3(HTTPProvider(node, PAST_PROXIES))
+def test_web3_bypasses_the_proxy_for_a_local_node(node: str) -> None:
+    client = Web3(HTTPProvider(node, NO_PROXY_KWARGS))
     assert client.client_version == "node"
 
 
@@ -172,5 +172,5 @@ def test_web3_reaches_a_node_of_this_machine_past_the_proxy(node: str) -> None:
         ("http://localhost.example.com", False),
     ],
 )
-def test_near_is_what_no_proxy_is_needed_for(url: str, near: bool) -> None:
-    assert is_near(url) is near
+def test_local_and_private_hosts_are_recognized(url: str, near: bool) -> None:
+    assert is_private_host(url) is near

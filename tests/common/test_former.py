@@ -66,7 +66,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     chandlery.__path__.remove(str(folder))
 
 
-def test_a_former_path_is_the_same_module(shop: str) -> None:
+def test_old_import_path_returns_the_current_module(shop: str) -> None:
     today = import_module(f"{NOW}.clients.http")
     assert import_module(f"{shop}.adapters.http") is today
     assert import_module(f"{NOW}.adapters.http") is today
@@ -82,14 +82,14 @@ def test_renamed_method_and_field_work_under_their_former_names(shop):
     assert replace(pool, most=9).size == 9
 
 
-def test_a_former_package_has_its_modules_wherever_they_are(shop: str) -> None:
+def test_old_package_path_exposes_its_moved_modules(shop: str) -> None:
     scope: dict[str, object] = {}
     exec(f"from {shop}.adapters import KIND, http, trial", scope)
     assert scope["KIND"] == "clients"
     assert scope["trial"] is import_module(f"{NOW}.run")
 
 
-def test_a_former_name_leads_to_the_present_one(shop: str) -> None:
+def test_old_attribute_name_resolves_to_the_renamed_one(shop: str) -> None:
     today = import_module(f"{NOW}.run")
     assert import_module(f"{shop}.adapters.trial").start is today.begin
     assert import_module(f"{shop}.clients.http").BOUND == 3
@@ -97,7 +97,7 @@ def test_a_former_name_leads_to_the_present_one(shop: str) -> None:
 
 
 @pytest.mark.parametrize("package", ["shop_that_moved", NOW])
-def test_one_name_of_two_joined_modules_means_what_it_meant_in_each(
+def test_name_shared_by_merged_modules_resolves_per_old_path(
     shop: str, package: str
 ) -> None:
     assert import_module(f"{package}.run").LIMIT == 3
@@ -105,7 +105,7 @@ def test_one_name_of_two_joined_modules_means_what_it_meant_in_each(
     assert import_module(f"{package}.run.pace").begin
 
 
-def test_what_never_was_is_missing(shop: str) -> None:
+def test_unknown_modules_and_attributes_still_raise_errors(shop: str) -> None:
     with pytest.raises(ModuleNotFoundError):
         import_module(f"{shop}.adapters.nothing")
     with pytest.raises(ModuleNotFoundError):
@@ -115,19 +115,19 @@ def test_what_never_was_is_missing(shop: str) -> None:
             import_module(f"{shop}.{path}").nothing  # noqa: B018
 
 
-def test_a_former_module_still_runs_by_its_name(
+def test_moved_module_still_runs_under_its_old_name(
     shop: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     runpy.run_module(f"{shop}.instrument", run_name="__main__", alter_sys=True)
     assert capsys.readouterr().out == "tool of __main__\n"
 
 
-def test_a_package_that_only_has_another_name_needs_no_table(shop: str) -> None:
+def test_renamed_package_resolves_submodules_without_table_entries(shop: str) -> None:
     assert import_module(f"{shop}.tool") is not import_module(f"{NOW}.clients")
     assert import_module(f"{shop}.tool.__main__").__name__ == f"{NOW}.tool.__main__"
 
 
-def test_whoever_has_a_module_of_the_former_name_keeps_it(
+def test_user_module_takes_precedence_over_an_old_package_alias(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "node.py").write_text("class Node: ...")
@@ -148,7 +148,7 @@ import shop_contract.rules
     subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
 
 
-def test_a_folder_of_data_is_in_nobodys_way(tmp_path: Path) -> None:
+def test_data_directory_does_not_shadow_an_old_package_alias(tmp_path: Path) -> None:
     """Python treats any directory as a namespace package."""
     (tmp_path / "node").mkdir()
     program = "import node.primitives.rlp, node.testing"

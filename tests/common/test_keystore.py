@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 from eth_account import Account
 
-from chandlery.common.documents import Unreadable
+from chandlery.common.documents import UnreadableInputError
 from chandlery.common.keystore import (
     KeystoreError,
     decrypt,
     encrypt,
-    private_key,
-    private_keys,
+    parse_private_key,
+    parse_private_keys,
 )
 from chandlery.node.storage.keystore import KeyFileError, load_key
 from chandlery.shop_contract.jsonrpc import ShopError
@@ -51,19 +51,21 @@ RELEASED = {
 
 
 @pytest.mark.parametrize("password", ["pässword", "10€", "密码", "pa\u0308ss", " a "])
-def test_every_other_tool_opens_what_is_written(password: str) -> None:
+def test_eth_account_decrypts_keystores_written_by_chandlery(password: str) -> None:
     keystore = encrypt(SECRET, ADDRESS, password, LOW_COST)
     assert Account.decrypt(keystore, password) == SECRET
 
 
 @pytest.mark.parametrize("password", ["pässword", "10€", "密码", "pa\u0308ss", " a "])
 @pytest.mark.parametrize("kdf", ["scrypt", "pbkdf2"])
-def test_what_every_other_tool_writes_opens(password: str, kdf: Any) -> None:
+def test_keystores_written_by_eth_account_can_be_decrypted(
+    password: str, kdf: Any
+) -> None:
     keystore = Account.encrypt(SECRET, password, kdf, iterations=LOW_COST)
     assert decrypt(keystore, password) == SECRET
 
 
-def test_what_the_first_release_wrote_opens() -> None:
+def test_keystore_from_the_first_release_can_be_decrypted() -> None:
     for form in ("NFC", "NFD"):
         typed = unicodedata.normalize(form, "pässword")  # type: ignore[arg-type]
         assert decrypt(RELEASED, typed) == SECRET
@@ -112,7 +114,7 @@ ROOMS = pytest.mark.parametrize("load", [from_node, from_shop])
     ("mark", "encoding"),
     [(b"", "utf-8"), (codecs.BOM_UTF8, "utf-8"), (codecs.BOM_UTF16_LE, "utf-16-le")],
 )
-def test_a_key_file_opens_in_every_form_and_room(
+def test_every_key_loader_accepts_all_keystore_variants_and_encodings(
     load: Callable[[Path], bytes],
     rewritten: Callable[[dict[str, Any]], dict[str, Any]],
     mark: bytes,
@@ -128,7 +130,7 @@ def test_a_key_file_opens_in_every_form_and_room(
 
 @ROOMS
 @pytest.mark.parametrize("before", ["", "0x", "\ufeff"])
-def test_a_key_in_plain_digits_opens_in_every_room(
+def test_every_key_loader_accepts_a_plain_hex_key(
     load: Callable[[Path], bytes], before: str, tmp_path: Path
 ) -> None:
     text = before + SECRET.hex() + "\r\n"
@@ -137,7 +139,7 @@ def test_a_key_in_plain_digits_opens_in_every_room(
 
 @ROOMS
 @pytest.mark.parametrize("secret", [bytes(32), b"\xff" * 32])
-def test_an_encrypted_number_that_is_no_key_is_refused(
+def test_keystore_with_an_invalid_private_key_is_rejected(
     load: Callable[[Path], bytes],
     secret: bytes,
     tmp_path: Path,
@@ -165,7 +167,7 @@ def test_an_encrypted_number_that_is_no_key_is_refused(
         ({"salt": "hunter2"}, "'salt', hexadecimal digits"),
     ],
 )
-def test_a_file_that_would_take_all_memory_or_hours_is_refused_at_once(
+def test_keystore_with_excessive_kdf_parameters_is_rejected(
     changes: dict[str, Any], cause: str
 ) -> None:
     keystore = encrypt(SECRET, ADDRESS, "plain", LOW_COST)
@@ -177,8 +179,10 @@ def test_a_file_that_would_take_all_memory_or_hours_is_refused_at_once(
 
 
 @pytest.mark.parametrize("misplaced", [[], "hunter2", {"crypto": "hunter2"}, None])
-def test_what_is_no_keystore_is_refused_without_repeating_it(misplaced: object) -> None:
-    with pytest.raises(Unreadable) as caught:
+def test_invalid_keystore_is_rejected_without_showing_its_content(
+    misplaced: object,
+) -> None:
+    with pytest.raises(UnreadableInputError) as caught:
         decrypt(misplaced, "plain")
     assert "hunter2" not in str(caught.value)
 
@@ -207,27 +211,31 @@ SECRETS = [bytes.fromhex(key) for key in KEYS]
     ],
     ids=["ours", "no 0x", "camel case", "plain list", "anvil", "ganache", "inside"],
 )
-def test_the_forms_that_tools_write_give_the_same_keys(document: object) -> None:
-    assert private_keys(document, "accounts.json") == SECRETS
+def test_all_account_list_formats_yield_the_same_keys(document: object) -> None:
+    assert parse_private_keys(document, "accounts.json") == SECRETS
 
 
 @pytest.mark.parametrize(
     "text", [KEYS[0][:-1], KEYS[0] + "0", "0x" + KEYS[0][:-2] + "zz", "", 5, None]
 )
-def test_what_is_no_key_is_refused_without_repeating_it(text: object) -> None:
-    with pytest.raises(Unreadable) as caught:
-        private_key(text, "key.txt")
+def test_invalid_private_key_is_rejected_without_showing_it(text: object) -> None:
+    with pytest.raises(UnreadableInputError) as caught:
+        parse_private_key(text, "key.txt")
     assert mentions(str(caught.value), "key.txt", "private key", "64 hexadecimal")
     assert KEYS[0][8:24] not in str(caught.value)
 
 
 @pytest.mark.parametrize("document", [[], {}, 5, {"private_keys": []}, {"crypto": {}}])
-def test_a_list_without_accounts_is_told_the_form(document: object) -> None:
-    with pytest.raises(Unreadable, match="what anvil writes"):
-        private_keys(document, "accounts.json")
+def test_account_list_without_keys_error_shows_the_expected_format(
+    document: object,
+) -> None:
+    with pytest.raises(UnreadableInputError, match="what anvil writes"):
+        parse_private_keys(document, "accounts.json")
 
 
-def test_the_account_that_has_no_key_is_counted() -> None:
+def test_missing_key_error_gives_the_account_number() -> None:
     rows = [{"private_key": KEYS[0]}, {"address": "0x00"}]
-    with pytest.raises(Unreadable, match=r"accounts\.json: account 2 is not a"):
-        private_keys(rows, "accounts.json")
+    with pytest.raises(
+        UnreadableInputError, match=r"accounts\.json: account 2 is not a"
+    ):
+        parse_private_keys(rows, "accounts.json")

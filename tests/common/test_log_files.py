@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from chandlery.common import log_files
-from chandlery.common.log_files import limit
+from chandlery.common.log_files import rotate_if_too_large
 
 ROTATED = """
 import os, signal, sys
-from chandlery.common.log_files import reopen_on_hangup
-reopen_on_hangup()
+from chandlery.common.log_files import reopen_on_sighup
+reopen_on_sighup()
 print("before", flush=True)
 os.rename("log", "log.1")
 signal.raise_signal(signal.SIGHUP)
@@ -37,7 +37,7 @@ def run(program: str, log: Path) -> int:
         ).returncode
 
 
-def test_a_hangup_goes_on_in_a_file_of_the_old_name(tmp_path: Path) -> None:
+def test_sighup_reopens_the_log_at_its_original_path(tmp_path: Path) -> None:
     assert run(ROTATED, tmp_path / "log") == 0
     assert (tmp_path / "log.1").read_text() == "before\n"
     assert (tmp_path / "log").read_text() == "after\nan error"
@@ -45,24 +45,24 @@ def test_a_hangup_goes_on_in_a_file_of_the_old_name(tmp_path: Path) -> None:
 
 IN_A_TERMINAL = """
 import os, pty, signal, sys
-from chandlery.common.log_files import reopen_on_hangup
+from chandlery.common.log_files import reopen_on_sighup
 child, _ = pty.fork()
 if not child:
-    reopen_on_hangup()
+    reopen_on_sighup()
     signal.raise_signal(signal.SIGHUP)
     os._exit(0)
 sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) != -signal.SIGHUP)
 """
 AS_A_SERVICE = """
 import signal
-from chandlery.common.log_files import reopen_on_hangup
-reopen_on_hangup()
+from chandlery.common.log_files import reopen_on_sighup
+reopen_on_sighup()
 signal.raise_signal(signal.SIGHUP)
 """
 
 
 @pytest.mark.parametrize("program", [IN_A_TERMINAL, AS_A_SERVICE])
-def test_without_a_file_a_hangup_ends_only_what_a_terminal_runs(program: str) -> None:
+def test_sighup_without_a_log_file_ends_only_terminal_processes(program: str) -> None:
     """`systemctl reload` sends SIGHUP to a service whose output goes to the journal."""
     ended = subprocess.run(
         [sys.executable, "-c", program],
@@ -73,21 +73,21 @@ def test_without_a_file_a_hangup_ends_only_what_a_terminal_runs(program: str) ->
     assert ended.returncode == 0, ended.stderr
 
 
-def test_a_log_above_its_limit_is_emptied_and_its_writer_goes_on(
+def test_oversized_log_is_rotated_while_its_writer_continues(
     tmp_path: Path,
 ) -> None:
     log = tmp_path / "node.log"
     with log.open("ab", buffering=0) as writer:
         writer.write(b"x" * 100)
-        limit(log, max_bytes=100)
+        rotate_if_too_large(log, max_bytes=100)
         assert log.stat().st_size == 100
         writer.write(b"y")
-        limit(log, max_bytes=100)
+        rotate_if_too_large(log, max_bytes=100)
         writer.write(b"z")
     assert log.read_bytes() == b"z"
     assert (tmp_path / "node.log.1").read_bytes() == b"x" * 100 + b"y"
 
 
-def test_a_log_that_is_gone_is_nothing_to_limit(tmp_path: Path) -> None:
-    limit(tmp_path / "none", max_bytes=0)
+def test_rotating_a_missing_log_does_nothing(tmp_path: Path) -> None:
+    rotate_if_too_large(tmp_path / "none", max_bytes=0)
     assert list(tmp_path.iterdir()) == []

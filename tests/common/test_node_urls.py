@@ -5,19 +5,19 @@ from pathlib import Path
 import pytest
 
 from chandlery.common.commands import CommandError
-from chandlery.common.endpoints import VARIABLE
+from chandlery.common.endpoints import ENDPOINT_ENV_VAR
 from chandlery.common.node_urls import rpc_url
 from chandlery.node.config import RpcConfig
 
 
-def test_order_is_flag_environment_own_node_and_default(
+def test_rpc_url_prefers_flag_then_environment_then_node_then_default(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delenv(VARIABLE, raising=False)
+    monkeypatch.delenv(ENDPOINT_ENV_VAR, raising=False)
     assert rpc_url(None, tmp_path) == f"http://127.0.0.1:{RpcConfig().port}"
     (tmp_path / "node.toml").write_text('[rpc]\nhost = "::"\nport = 1\ntoken = "a/b"\n')
     assert rpc_url(None, tmp_path) == "http://token:a%2Fb@[::1]:1"
-    monkeypatch.setenv(VARIABLE, "http://localhost:2")
+    monkeypatch.setenv(ENDPOINT_ENV_VAR, "http://localhost:2")
     assert rpc_url(None, tmp_path) == "http://localhost:2"
     assert rpc_url("http://localhost:3", tmp_path) == "http://localhost:3"
     assert rpc_url(str(tmp_path)).endswith(":1")

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
-from chandlery.common.pages import InlinedPage, file_response, published_page
+from chandlery.common.pages import InlinedPage, file_response, load_static_files
 
 
-def test_a_file_that_is_known_is_not_sent_again() -> None:
-    file = published_page("shop")["index.html"]
+def test_matching_etag_returns_304_not_modified() -> None:
+    file = load_static_files("shop")["index.html"]
     first = file_response(make_mocked_request("GET", "/"), file, {"X-Of": "shop"})
     assert (first.status, first.body) == (200, file.body)
     known = {"If-None-Match": first.headers["ETag"]}
@@ -52,14 +52,14 @@ def page_of(folder: Path, modules: dict[str, str]) -> InlinedPage:
     return InlinedPage(folder)
 
 
-def test_a_page_comes_with_its_modules_in_one_request(tmp_path: Path) -> None:
+def test_page_inlines_its_modules_into_one_working_script(tmp_path: Path) -> None:
     page = page_of(tmp_path, MODULES)
     assert "static/" not in page.text
     assert "Licence" in page.text
     assert not re.search("Not sent|Nor this", page.text)
     (script,) = re.findall('<script type="module">(.*)</script>', page.text, re.DOTALL)
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
-    assert f"script-src 'self' 'sha256-{digest}'" in page.policy
+    assert f"script-src 'self' 'sha256-{digest}'" in page.content_security_policy
     node = shutil.which("node")
     if node is None:
         pytest.skip("no Node.js runs the page's script")
@@ -77,15 +77,15 @@ def test_a_page_comes_with_its_modules_in_one_request(tmp_path: Path) -> None:
         ('console.log("</script>");', "cannot be inlined"),
     ],
 )
-def test_a_script_that_would_not_work_within_a_page_is_refused(
+def test_script_that_cannot_be_inlined_is_rejected(
     tmp_path: Path, line: str, complaint: str
 ) -> None:
     with pytest.raises(ValueError, match=complaint):
         page_of(tmp_path, {**MODULES, "app.js": line})
 
 
-def test_browsers_get_files_compressed_and_others_as_they_are() -> None:
-    file = published_page("shop")["index.html"]
+def test_files_are_gzipped_only_for_clients_that_accept_gzip() -> None:
+    file = load_static_files("shop")["index.html"]
     for accepted, packed in (("gzip, br", True), ("identity", False), ("", False)):
         request = make_mocked_request("GET", "/", {"Accept-Encoding": accepted})
         response = file_response(request, file, {})

@@ -6,37 +6,42 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.common.documents import Exposed, Unreadable
-from chandlery.common.passwords import ask, from_environment, from_file, spellings
+from chandlery.common.documents import ExposedSecretError, UnreadableInputError
+from chandlery.common.passwords import (
+    candidate_encodings,
+    from_environment,
+    from_file,
+    prompt_password,
+)
 
 WORD = "pässword"
 
 
-def test_a_password_is_utf_8_as_it_was_typed() -> None:
+def test_first_password_candidate_is_the_typed_utf_8() -> None:
     typed = unicodedata.normalize("NFD", WORD)
-    assert spellings("10€")[0] == b"10\xe2\x82\xac"
-    assert spellings(typed)[0] == typed.encode()
+    assert candidate_encodings("10€")[0] == b"10\xe2\x82\xac"
+    assert candidate_encodings(typed)[0] == typed.encode()
 
 
-def test_a_password_in_ascii_has_one_spelling() -> None:
+def test_ascii_password_has_one_candidate_encoding() -> None:
     # A wrong password then costs only one key derivation.
-    assert spellings("plain") == [b"plain"]
+    assert candidate_encodings("plain") == [b"plain"]
 
 
 @pytest.mark.parametrize("form", ["NFC", "NFD"])
-def test_every_keyboard_types_the_same_password(form: str) -> None:
+def test_password_candidates_are_the_same_for_all_unicode_forms(form: str) -> None:
     typed = unicodedata.normalize(form, WORD)  # type: ignore[arg-type]
     composed, old = WORD.encode(), WORD.encode("latin-1")
     assert {composed, old, unicodedata.normalize("NFD", WORD).encode()} == set(
-        spellings(typed)
+        candidate_encodings(typed)
     )
 
 
-def test_ethers_takes_a_ligature_for_its_letters() -> None:
-    assert b"file" in spellings("\ufb01le")
+def test_password_candidates_include_the_nfkc_form() -> None:
+    assert b"file" in candidate_encodings("\ufb01le")
 
 
-def test_bytes_that_the_environment_could_not_decode_are_kept(
+def test_undecodable_password_bytes_from_the_environment_are_kept(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv(
@@ -59,38 +64,42 @@ def test_bytes_that_the_environment_could_not_decode_are_kept(
     ],
     ids=["bare", "line end", "windows", "marked", "powershell", "old code page"],
 )
-def test_a_file_holds_the_password_that_was_meant(data: bytes, tmp_path: Path) -> None:
+def test_password_file_is_read_in_all_editor_formats(
+    data: bytes, tmp_path: Path
+) -> None:
     assert from_file(private(tmp_path, data))[0] == WORD.encode()
 
 
-def test_blanks_are_part_of_a_password_and_may_be_missing(tmp_path: Path) -> None:
+def test_password_file_is_tried_with_and_without_surrounding_spaces(
+    tmp_path: Path,
+) -> None:
     assert from_file(private(tmp_path, b" two words \n")) == [
         b" two words ",
         b"two words",
     ]
 
 
-def test_what_geth_takes_of_a_marked_file_is_tried_as_well(tmp_path: Path) -> None:
+def test_password_file_is_tried_with_and_without_its_bom(tmp_path: Path) -> None:
     data = codecs.BOM_UTF8 + b"plain"
     assert from_file(private(tmp_path, data + b"\r\n")) == [b"plain", data]
 
 
-def test_a_file_that_others_can_read_is_refused(tmp_path: Path) -> None:
+def test_password_file_readable_by_others_is_rejected(tmp_path: Path) -> None:
     path = private(tmp_path, b"hunter2")
     path.chmod(0o644)
-    with pytest.raises(Exposed, match=r"mode 0644.*chmod 600"):
+    with pytest.raises(ExposedSecretError, match=r"mode 0644.*chmod 600"):
         from_file(path)
 
 
-def test_without_a_terminal_one_is_told_what_to_set(
+def test_prompt_without_terminal_suggests_the_environment_variable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def nobody(prompt: str) -> str:
         raise EOFError
 
     monkeypatch.setattr("getpass.getpass", nobody)
-    with pytest.raises(Unreadable, match=r"no terminal.*CHANDLERY_PASSWORD"):
-        ask("password: ")
+    with pytest.raises(UnreadableInputError, match=r"no terminal.*CHANDLERY_PASSWORD"):
+        prompt_password("password: ")
 
 
 def private(folder: Path, data: bytes) -> Path:

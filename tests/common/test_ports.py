@@ -8,13 +8,13 @@ import pytest
 
 from chandlery.common import ports
 from chandlery.common.ports import (
+    EPHEMERAL_RANGE_FILE,
     FIRST_PORT,
     LOOPBACK,
-    OUTGOING_RANGE,
+    bind_error_advice,
+    describe_bind_error,
     free_ports,
-    listen_everywhere,
-    remedy,
-    why_taken,
+    listen_dual_stack,
 )
 
 
@@ -22,12 +22,12 @@ def test_free_ports_are_distinct() -> None:
     assert len(set(free_ports(20))) == 20
 
 
-def test_free_ports_are_not_those_of_outgoing_connections() -> None:
-    first = int(OUTGOING_RANGE.read_text().split()[0])
+def test_free_ports_are_below_the_ephemeral_range() -> None:
+    first = int(EPHEMERAL_RANGE_FILE.read_text().split()[0])
     assert all(FIRST_PORT <= port < first for port in free_ports(20))
 
 
-def test_a_port_that_was_given_is_kept_for_its_server(
+def test_allocated_port_is_not_handed_out_twice(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     first, second = free_ports(2)
@@ -37,27 +37,27 @@ def test_a_port_that_was_given_is_kept_for_its_server(
     socket.create_server((LOOPBACK, first)).close()
 
 
-def test_where_the_range_is_not_said_the_system_chooses(
+def test_free_ports_works_when_the_ephemeral_range_is_unknown(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(ports, "OUTGOING_RANGE", tmp_path / "absent")
+    monkeypatch.setattr(ports, "EPHEMERAL_RANGE_FILE", tmp_path / "absent")
     assert len(set(free_ports(20))) == 20
 
 
-def test_a_host_that_is_not_here_is_an_error() -> None:
+def test_free_ports_raises_for_a_non_local_address() -> None:
     with pytest.raises(OSError, match="assign requested address"):
         free_ports(1, "192.0.2.1")
 
 
 @pytest.mark.parametrize("said", ["address already in use", "[errno 98] in use"])
-def test_a_taken_port_has_the_same_reason_on_every_python(said: str) -> None:
+def test_port_in_use_message_is_the_same_on_every_python_version(said: str) -> None:
     error = OSError(errno.EADDRINUSE, f"while attempting to bind on (...): {said}")
-    assert why_taken(error) == "address already in use"
+    assert describe_bind_error(error) == "address already in use"
 
 
-def test_a_host_without_an_address_has_the_reason_of_the_resolver() -> None:
+def test_unresolvable_host_reports_the_resolver_message() -> None:
     error = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-    assert why_taken(error) == "Name or service not known"
+    assert describe_bind_error(error) == "Name or service not known"
 
 
 @pytest.mark.parametrize(
@@ -68,17 +68,19 @@ def test_a_host_without_an_address_has_the_reason_of_the_resolver() -> None:
         ("127.0.0.1", None, "end that one"),
     ],
 )
-def test_the_remedy_fits_the_cause(host: str, port: int | None, said: str) -> None:
+def test_bind_error_advice_matches_the_cause(
+    host: str, port: int | None, said: str
+) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1] if port is None else port
         with pytest.raises(OSError, match="bind") as refused:
             socket.create_server((host, port))
-    assert said in remedy(refused.value, "end that one")
+    assert said in bind_error_advice(refused.value, "end that one")
 
 
-def test_who_listens_everywhere_is_reached_by_ipv4_and_ipv6() -> None:
+def test_wildcard_listener_accepts_ipv4_and_ipv6() -> None:
     (port,) = free_ports(1)
-    with listen_everywhere(port, backlog=2):
+    with listen_dual_stack(port, backlog=2):
         socket.create_connection((LOOPBACK, port), 5).close()
         if socket.has_dualstack_ipv6():
             socket.create_connection(("::1", port), 5).close()

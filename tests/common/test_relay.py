@@ -8,13 +8,13 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from chandlery.bench.faults.injector import Relays
+from chandlery.bench.faults.injector import LinkRelays
 from chandlery.common.relay import (
-    FAIR,
-    RETRANSMISSION_S,
-    Direction,
+    HEALTHY_LINK,
+    RETRANSMISSION_TIMEOUT_S,
     LinkConditions,
-    Streams,
+    LinkDirection,
+    StreamPair,
     TcpRelay,
 )
 from tests.central_baseline.waiting import until
@@ -23,7 +23,7 @@ PATIENCE_S = 10.0
 # Tests wait this many seconds before concluding that nothing arrives.
 SILENCE_S = 0.15
 
-Connect = Callable[[], Awaitable[Streams]]
+Connect = Callable[[], Awaitable[StreamPair]]
 
 
 @asynccontextmanager
@@ -46,7 +46,7 @@ async def echo() -> AsyncIterator[tuple[int, list[bytes]]]:
 
 
 @asynccontextmanager
-async def relayed() -> AsyncIterator[tuple[TcpRelay, Streams, list[bytes]]]:
+async def relayed() -> AsyncIterator[tuple[TcpRelay, StreamPair, list[bytes]]]:
     """Yield a relay in front of an echo server, and a working connection through it."""
     async with echo() as (port, heard):
         relay = TcpRelay("a>b", "127.0.0.1", port)
@@ -60,7 +60,7 @@ async def relayed() -> AsyncIterator[tuple[TcpRelay, Streams, list[bytes]]]:
             await relay.stop()
 
 
-async def ask(streams: Streams, data: bytes) -> bytes:
+async def ask(streams: StreamPair, data: bytes) -> bytes:
     streams[1].write(data)
     async with asyncio.timeout(PATIENCE_S):
         return await streams[0].readexactly(len(data))
@@ -75,29 +75,31 @@ async def is_silent(reader: asyncio.StreamReader) -> bool:
     return False
 
 
-async def test_a_cut_holds_bytes_back_and_healing_delivers_them() -> None:
+async def test_partition_holds_bytes_back_until_it_heals() -> None:
     async with relayed() as (relay, (reader, writer), heard):
-        relay.forth.weather = relay.back.weather = LinkConditions(cut=True)
+        relay.upstream.conditions = relay.downstream.conditions = LinkConditions(
+            cut=True
+        )
         writer.write(b"second")
         assert await is_silent(reader)
         assert heard == [b"first"]
-        relay.forth.weather = relay.back.weather = LinkConditions()
+        relay.upstream.conditions = relay.downstream.conditions = LinkConditions()
         async with asyncio.timeout(PATIENCE_S):
             assert await reader.readexactly(6) == b"second"
-        assert relay.forth.bytes == relay.back.bytes == 11
+        assert relay.upstream.bytes == relay.downstream.bytes == 11
 
 
-async def test_a_one_way_cut_lets_the_question_through_and_not_the_answer() -> None:
+async def test_one_way_partition_passes_requests_but_blocks_responses() -> None:
     async with relayed() as (relay, (reader, writer), heard):
-        relay.back.weather = LinkConditions(cut=True)
+        relay.downstream.conditions = LinkConditions(cut=True)
         writer.write(b"second")
         await until(lambda: b"".join(heard) == b"firstsecond")
         assert await is_silent(reader)
 
 
-async def test_no_new_connection_gets_through_a_cut() -> None:
+async def test_partition_blocks_data_on_new_connections() -> None:
     async with relayed() as (relay, _, heard):
-        relay.forth.weather = LinkConditions(cut=True)
+        relay.upstream.conditions = LinkConditions(cut=True)
         reader, writer = await asyncio.open_connection("127.0.0.1", relay.port)
         writer.write(b"late")
         assert await is_silent(reader)
@@ -105,19 +107,21 @@ async def test_no_new_connection_gets_through_a_cut() -> None:
         writer.close()
 
 
-async def test_a_delay_holds_every_answer_at_least_so_long() -> None:
+async def test_link_delay_sets_a_minimum_round_trip_time() -> None:
     async with relayed() as (relay, streams, _):
-        relay.forth.weather = relay.back.weather = LinkConditions(delay_s=0.05)
+        relay.upstream.conditions = relay.downstream.conditions = LinkConditions(
+            delay_s=0.05
+        )
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         assert await ask(streams, b"slow") == b"slow"
         assert loop.time() - began_s >= 0.1
 
 
-async def test_a_long_way_costs_a_new_connection_a_round_trip_more() -> None:
+async def test_new_connection_costs_one_extra_round_trip() -> None:
     async with relayed() as (relay, streams, _):
-        relay.forth.way_s = relay.back.way_s = 0.05
-        relay.forth.weather = FAIR  # Healing keeps the base delay.
+        relay.upstream.one_way_delay_s = relay.downstream.one_way_delay_s = 0.05
+        relay.upstream.conditions = HEALTHY_LINK  # Healing keeps the base delay.
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         assert await ask(streams, b"old") == b"old"
@@ -130,7 +134,7 @@ async def test_a_long_way_costs_a_new_connection_a_round_trip_more() -> None:
         assert loop.time() - began_s >= 0.2
 
 
-async def test_a_connection_may_have_a_server_of_its_own() -> None:
+async def test_relay_can_choose_the_server_per_connection() -> None:
     async with echo() as (port, heard):
         meant: dict[int, tuple[str, int]] = {}
         relay = TcpRelay("a>b", "", 0, meant.get)
@@ -152,14 +156,14 @@ async def test_a_connection_may_have_a_server_of_its_own() -> None:
         await relay.stop()
 
 
-async def test_an_end_is_passed_on() -> None:
+async def test_relay_forwards_end_of_stream() -> None:
     async with relayed() as (_, (reader, writer), _):
         writer.write_eof()
         async with asyncio.timeout(PATIENCE_S):
             assert await reader.read() == b""
 
 
-async def test_a_server_that_is_gone_ends_the_connection() -> None:
+async def test_relay_closes_the_connection_when_the_server_is_down() -> None:
     async with echo() as (port, _):
         relay = TcpRelay("a>b", "127.0.0.1", port)
     await relay.start()
@@ -170,47 +174,47 @@ async def test_a_server_that_is_gone_ends_the_connection() -> None:
     await relay.stop()
 
 
-def test_a_lost_packet_waits_for_its_retransmission_doubled_each_time() -> None:
-    direction = Direction("seed")
-    direction.weather = LinkConditions(delay_s=1.0, loss_share=1.0)
-    waits = [RETRANSMISSION_S * 2**n for n in range(6)]
-    assert direction.held_s() == pytest.approx(1.0 + sum(waits))
+def test_retransmission_delay_doubles_for_each_lost_packet() -> None:
+    direction = LinkDirection("seed")
+    direction.conditions = LinkConditions(delay_s=1.0, loss_share=1.0)
+    waits = [RETRANSMISSION_TIMEOUT_S * 2**n for n in range(6)]
+    assert direction.next_packet_delay_s() == pytest.approx(1.0 + sum(waits))
 
 
-def test_losses_come_as_often_as_asked_and_the_same_for_a_seed() -> None:
+def test_packet_loss_matches_its_rate_and_is_deterministic_per_seed() -> None:
     def losses(seed: str) -> list[bool]:
-        direction = Direction(seed)
-        direction.weather = LinkConditions(loss_share=0.3)
-        return [direction.held_s() > 0 for _ in range(2000)]
+        direction = LinkDirection(seed)
+        direction.conditions = LinkConditions(loss_share=0.3)
+        return [direction.next_packet_delay_s() > 0 for _ in range(2000)]
 
     assert losses("a") == losses("a") != losses("b")
     assert 0.25 < sum(losses("a")) / 2000 < 0.35
 
 
-async def mesh(names: str) -> Relays:
-    relays = Relays()
+async def mesh(names: str) -> LinkRelays:
+    relays = LinkRelays()
     for source in names:
         for target in names:
             if source != target:
-                await relays.insert(source, target, "127.0.0.1", 9)
+                await relays.add_relay(source, target, "127.0.0.1", 9)
     return relays
 
 
-def cut_pairs(relays: Relays, names: str) -> set[tuple[str, str]]:
+def cut_pairs(relays: LinkRelays, names: str) -> set[tuple[str, str]]:
     """Return the blocked (from, to) directions, regardless of which side dialled."""
     found = set()
     for one in names:
         for other in names:
-            for relay in relays.between(one, other) if one != other else []:
+            for relay in relays.relays_between(one, other) if one != other else []:
                 source, target = relay.name.split(">")
-                if relay.forth.weather.cut:
+                if relay.upstream.conditions.cut:
                     found.add((source, target))
-                if relay.back.weather.cut:
+                if relay.downstream.conditions.cut:
                     found.add((target, source))
     return found
 
 
-async def test_a_split_cuts_the_sides_from_each_other_and_nobody_else() -> None:
+async def test_split_partitions_only_the_links_between_the_two_sides() -> None:
     relays = await mesh("abcd")
     assert relays.split({"c", "d"}) == 8
     across = {(x, y) for x in "ab" for y in "cd"} | {(y, x) for x in "ab" for y in "cd"}
@@ -220,7 +224,7 @@ async def test_a_split_cuts_the_sides_from_each_other_and_nobody_else() -> None:
     await relays.stop()
 
 
-async def test_whoever_mends_a_link_leaves_what_others_have_done_to_it() -> None:
+async def test_healing_one_partition_keeps_other_partitions_in_place() -> None:
     relays, one, other = await mesh("abc"), object(), object()
     relays.split({"a"}, one)
     relays.split({"b"}, other)
@@ -231,21 +235,21 @@ async def test_whoever_mends_a_link_leaves_what_others_have_done_to_it() -> None
     await relays.stop()
 
 
-async def test_who_is_silenced_still_hears() -> None:
+async def test_silenced_node_can_still_receive_traffic() -> None:
     relays = await mesh("abc")
-    assert relays.silence("b") == 4
+    assert relays.drop_outgoing("b") == 4
     assert cut_pairs(relays, "abc") == {("b", "a"), ("b", "c")}
     await relays.stop()
 
 
-def test_a_link_that_is_reset_ends_without_an_error() -> None:
+def test_reset_connection_ends_its_relay_task_without_an_error() -> None:
     """The benchmark runs on uvloop, where writing to a closed connection raises."""
     uvloop = pytest.importorskip("uvloop")
 
     async def leave_with_an_answer_under_way() -> list[object]:
         async with relayed() as (relay, (_, writer), heard):
-            relay.forth.weather = LinkConditions(delay_s=0.1)
-            relay.back.weather = LinkConditions(delay_s=0.02)
+            relay.upstream.conditions = LinkConditions(delay_s=0.1)
+            relay.downstream.conditions = LinkConditions(delay_s=0.02)
             writer.write(b"second")
             async with asyncio.timeout(PATIENCE_S):
                 while len(heard) < 2:  # noqa: ASYNC110

@@ -5,8 +5,8 @@ from typing import Annotated
 
 import pytest
 
-from chandlery.common.documents import Unreadable
-from chandlery.common.settings import Fields, Form, OneOf, Within
+from chandlery.common.documents import UnreadableInputError
+from chandlery.common.settings import FieldReader, FieldValidator, NumberRange, OneOf
 from tests.common.wording import mentions
 
 KEY = "ac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80"
@@ -15,7 +15,7 @@ KEY = "ac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80"
 @dataclass(frozen=True, slots=True)
 class Part:
     name: str
-    weight: Annotated[float, Within(0.5, 9)] = 1.0
+    weight: Annotated[float, NumberRange(0.5, 9)] = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,25 +23,27 @@ class Machine:
     """A record with one field of each supported kind."""
 
     kind: Annotated[str, OneOf("kill", "pause")]
-    count: Annotated[int, Within(1, 5)]
-    host: Annotated[str, Form(lambda host: host != "", "a host")] = "here"
+    count: Annotated[int, NumberRange(1, 5)]
+    host: Annotated[str, FieldValidator(lambda host: host != "", "a host")] = "here"
     main: Part | None = None
-    limit: Annotated[float, Within(0, 9)] | None = None
+    limit: Annotated[float, NumberRange(0, 9)] | None = None
     parts: tuple[Part, ...] = ()
     steps: tuple[str, ...] = ()
     is_new: bool = False
 
 
-def table(**fields: object) -> Fields:
-    made = Fields(fields, "mine.toml")
-    made.expect(("mean_ms", "max_ms", "mode"))
+def table(**fields: object) -> FieldReader:
+    made = FieldReader(fields, "mine.toml")
+    made.declare_names(("mean_ms", "max_ms", "mode"))
     return made
 
 
-def test_a_record_takes_what_its_annotations_allow() -> None:
+def test_valid_table_is_converted_to_its_dataclass() -> None:
     part = {"name": "lid", "weight": 2}
     given = {"count": 2, "main": part, "parts": [part, {"name": "jar"}], "steps": ["a"]}
-    found = Fields({"kind": "kill", "limit": 3, **given}, "mine.toml").record(Machine)
+    found = FieldReader(
+        {"kind": "kill", "limit": 3, **given}, "mine.toml"
+    ).read_dataclass(Machine)
     lid = Part("lid", 2.0)
     assert found == Machine(
         "kill", 2, "here", lid, 3.0, (lid, Part("jar")), ("a",), False
@@ -62,40 +64,40 @@ def test_a_record_takes_what_its_annotations_allow() -> None:
         ({"stepps": []}, "", ("unknown", "'stepps'", "'steps'")),
     ],
 )
-def test_what_a_record_does_not_allow_is_named(
+def test_invalid_table_error_names_the_field_and_cause(
     given: dict[str, object], where: str, words: tuple[str, ...]
 ) -> None:
     document = {"kind": "kill", "count": 1, **given} if given else {}
-    with pytest.raises(Unreadable) as raised:
-        Fields(document, "mine.toml").record(Machine)
+    with pytest.raises(UnreadableInputError) as raised:
+        FieldReader(document, "mine.toml").read_dataclass(Machine)
     place, _, cause = str(raised.value).partition(": ")
     assert place == f"mine.toml{where}"
     assert mentions(cause, *words)
 
 
-def test_whoever_reads_a_record_may_give_it_other_defaults() -> None:
-    part = Fields({"name": "lid"}, "mine.toml")
-    assert part.record(Part, weight=5.0) == Part("lid", 5.0)
-    with pytest.raises(Unreadable, match="the field 'weight' is missing"):
-        part.record(Part, weight=...)
+def test_caller_can_override_dataclass_field_defaults() -> None:
+    part = FieldReader({"name": "lid"}, "mine.toml")
+    assert part.read_dataclass(Part, weight=5.0) == Part("lid", 5.0)
+    with pytest.raises(UnreadableInputError, match="the field 'weight' is missing"):
+        part.read_dataclass(Part, weight=...)
 
 
-def test_a_missing_field_is_named_with_the_one_in_its_place() -> None:
-    with pytest.raises(Unreadable) as raised:
-        table(mean_ms=1, maxx_ms=2).number("max_ms")
+def test_missing_field_error_points_to_the_misspelt_key() -> None:
+    with pytest.raises(UnreadableInputError) as raised:
+        table(mean_ms=1, maxx_ms=2).read_number("max_ms")
     message = str(raised.value)
     assert mentions(message, "mine.toml", "missing", "'maxx_ms'", "mean 'max_ms'")
     assert "mean_ms" not in message
 
 
-def test_a_field_that_is_only_read_later_stands_in_nobodys_place() -> None:
-    with pytest.raises(Unreadable, match=r"'mean_ms' is missing$"):
-        table(max_ms=2).number("mean_ms")
+def test_declared_field_is_not_suggested_as_a_misspelling() -> None:
+    with pytest.raises(UnreadableInputError, match=r"'mean_ms' is missing$"):
+        table(max_ms=2).read_number("mean_ms")
 
 
-def test_a_field_that_nobody_knows_is_named_with_the_nearest() -> None:
-    with pytest.raises(Unreadable, match=r"'mod'.*'mode'"):
-        table(mod="fast").finish()
+def test_unknown_field_error_suggests_the_closest_name() -> None:
+    with pytest.raises(UnreadableInputError, match=r"'mod'.*'mode'"):
+        table(mod="fast").reject_unknown()
 
 
 @pytest.mark.parametrize(
@@ -112,11 +114,11 @@ def test_a_field_that_nobody_knows_is_named_with_the_nearest() -> None:
         ("http://me:secret@host", ()),
     ],
 )
-def test_a_wrong_value_is_repeated_unless_it_may_be_secret(
+def test_invalid_value_is_shown_unless_it_may_be_secret(
     value: object, words: tuple[str, ...]
 ) -> None:
-    with pytest.raises(Unreadable) as raised:
-        table(max_ms=value).number("max_ms", high=10)
+    with pytest.raises(UnreadableInputError) as raised:
+        table(max_ms=value).read_number("max_ms", high=10)
     message = str(raised.value)
     assert mentions(message, "mine.toml.max_ms", "number", *words)
     assert ("quotes" in message) == (value == "5")

@@ -5,10 +5,10 @@ secrets.
 import pytest
 
 from chandlery.common.showing import (
-    shown_error,
-    shown_text,
-    shown_traceback,
-    shown_url,
+    format_redacted_error,
+    format_redacted_traceback,
+    redact_url,
+    redact_urls_in_text,
 )
 
 
@@ -31,19 +31,22 @@ from chandlery.common.showing import (
         ("http://HOST:PORT", "http://HOST:PORT"),
     ],
 )
-def test_a_url_is_shown_by_its_host(url: str, shown: str) -> None:
-    assert shown_url(url) == shown
+def test_redacted_url_keeps_its_host_and_hides_secrets(url: str, shown: str) -> None:
+    assert redact_url(url) == shown
     if url.startswith("http") and " " not in url:
         said = f"one at {url}, and ({url}): down"
-        assert shown_text(said) == f"one at {shown}, and ({shown}): down"
+        assert redact_urls_in_text(said) == f"one at {shown}, and ({shown}): down"
 
 
-def test_each_url_of_a_list_is_shown() -> None:
+def test_each_url_in_a_list_is_redacted() -> None:
     urls = "chain=https://one.example/hunter2,https://two.example/hunter2"
-    assert shown_text(urls) == "chain=https://one.example/***,https://two.example/***"
+    assert (
+        redact_urls_in_text(urls)
+        == "chain=https://one.example/***,https://two.example/***"
+    )
 
 
-def test_errors_of_others_are_shown_without_their_values() -> None:
+def test_values_in_third_party_error_messages_are_redacted() -> None:
     errors: list[Exception] = []
     for fails in (
         lambda: int("hunter2"),
@@ -55,17 +58,17 @@ def test_errors_of_others_are_shown_without_their_values() -> None:
             fails()
         except Exception as error:
             errors.append(error)
-    assert [shown_error(error) for error in errors] == [
+    assert [format_redacted_error(error) for error in errors] == [
         "ValueError: invalid literal for int() with base 10: '***'",
         "KeyError: '***'",
         "UnicodeDecodeError: '***' codec can't decode byte 0xe9 in position 8: "
         "unexpected end of data",
         "KeyError: 'qbft'",
     ]
-    assert shown_error(ValueError("ab" * 32)) == "ValueError: ***"
+    assert format_redacted_error(ValueError("ab" * 32)) == "ValueError: ***"
 
 
-def test_a_traceback_names_every_place_and_no_value() -> None:
+def test_redacted_traceback_keeps_frames_and_hides_values() -> None:
     def outer() -> None:
         try:
             int("hunter2")
@@ -74,7 +77,7 @@ def test_a_traceback_names_every_place_and_no_value() -> None:
 
     with pytest.raises(ExceptionGroup) as caught:
         outer()
-    text = shown_traceback(caught.value)
+    text = format_redacted_traceback(caught.value)
     assert "ValueError: invalid literal for int() with base 10: '***'" in text
     assert "KeyError: '***'" in text
     assert 'in outer\n    int("hunter2")' in text, "lines of the source stay"

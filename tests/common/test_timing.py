@@ -8,46 +8,53 @@ SLOW = 1
 """A rate of one token per second, so that the bucket does not refill during a test."""
 
 
-def test_the_first_true_answer_ends_the_waiting() -> None:
+def test_wait_until_returns_the_first_truthy_result() -> None:
     answers = iter([None, "", "there"])
     assert wait_until(lambda: next(answers), "it", 5, poll_s=0) == "there"
 
 
-def test_what_never_comes_is_named() -> None:
+def test_wait_until_timeout_names_the_awaited_condition() -> None:
     with pytest.raises(TimeoutError, match=r"after 0 s waiting for: a block"):
         wait_until(lambda: None, "a block", 0)
 
 
-def test_up_to_its_size_nothing_is_overdrawn() -> None:
+def test_spending_within_bucket_capacity_needs_no_wait() -> None:
     bucket = TokenBucket(SLOW, 1_000)
-    assert [bucket.spend(500), bucket.spend(500)] == [0.0, 0.0]
+    assert [bucket.take_with_overdraft(500), bucket.take_with_overdraft(500)] == [
+        0.0,
+        0.0,
+    ]
 
 
-def test_what_is_overdrawn_takes_its_time_to_come_back() -> None:
+def test_overdrawn_bucket_returns_the_time_to_refill() -> None:
     bucket = TokenBucket(SLOW, 1_000)
-    assert 500 < bucket.spend(2_000) <= 1_000
-    assert 1_000 < bucket.spend(500) <= 1_500
+    assert 500 < bucket.take_with_overdraft(2_000) <= 1_000
+    assert 1_000 < bucket.take_with_overdraft(500) <= 1_500
 
 
-def test_a_full_bucket_does_not_overflow() -> None:
+def test_token_bucket_never_refills_beyond_its_capacity() -> None:
     bucket = TokenBucket(10**9, 1_000)
-    bucket.spend(0)
-    assert bucket.spend(10**9) > 0
+    bucket.take_with_overdraft(0)
+    assert bucket.take_with_overdraft(10**9) > 0
 
 
-def test_a_bucket_is_rested_with_half_of_it() -> None:
+def test_token_bucket_reports_whether_it_is_half_full() -> None:
     bucket = TokenBucket(SLOW, 1_000)
-    bucket.spend(400)
-    assert bucket.is_rested
-    bucket.spend(400)
-    assert not bucket.is_rested
+    bucket.take_with_overdraft(400)
+    assert bucket.is_half_full
+    bucket.take_with_overdraft(400)
+    assert not bucket.is_half_full
 
 
-def test_who_takes_more_than_there_is_gets_nothing() -> None:
+def test_taking_more_tokens_than_available_fails_and_takes_none() -> None:
     bucket = TokenBucket(SLOW, 3)
-    assert [bucket.take(2), bucket.take(2), bucket.take()] == [True, False, True]
+    assert [bucket.try_take(2), bucket.try_take(2), bucket.try_take()] == [
+        True,
+        False,
+        True,
+    ]
 
 
-def test_a_second_s_tokens_may_come_at_once() -> None:
+def test_default_bucket_capacity_is_one_second_of_tokens() -> None:
     bucket = TokenBucket(2)
-    assert [bucket.take() for _ in range(3)] == [True, True, False]
+    assert [bucket.try_take() for _ in range(3)] == [True, True, False]

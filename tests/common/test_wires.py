@@ -10,17 +10,17 @@ import psutil
 import pytest
 
 from chandlery.common import wires as module
-from chandlery.common.relay import FAIR, LinkConditions, Streams, TcpRelay
-from chandlery.common.wires import Wires
+from chandlery.common.relay import HEALTHY_LINK, LinkConditions, StreamPair, TcpRelay
+from chandlery.common.wires import EmulatedNetwork
 from tests.common.test_relay import PATIENCE_S, ask, echo, is_silent
 
 WAY_S = 0.03
 
 
 @pytest.fixture
-async def wires() -> AsyncIterator[Wires]:
+async def wires() -> AsyncIterator[EmulatedNetwork]:
     try:
-        found = await Wires.open()
+        found = await EmulatedNetwork.open()
     except OSError as error:
         if not any(word in str(error) for word in ("namespace:", "/dev/net", "Linux")):
             raise
@@ -30,11 +30,13 @@ async def wires() -> AsyncIterator[Wires]:
 
 
 @asynccontextmanager
-async def wired(wires: Wires) -> AsyncIterator[tuple[TcpRelay, Streams, list[bytes]]]:
+async def wired(
+    wires: EmulatedNetwork,
+) -> AsyncIterator[tuple[TcpRelay, StreamPair, list[bytes]]]:
     """Yield a link in front of an echo server, and a working connection through it."""
     async with echo() as (port, heard):
-        relay = wires.relay("a>b", "127.0.0.1", port)
-        relay.forth.way_s = relay.back.way_s = WAY_S
+        relay = wires.create_relay("a>b", "127.0.0.1", port)
+        relay.upstream.one_way_delay_s = relay.downstream.one_way_delay_s = WAY_S
         await relay.start()
         streams = await asyncio.open_connection("127.0.0.1", relay.port)
         try:
@@ -46,17 +48,19 @@ async def wired(wires: Wires) -> AsyncIterator[tuple[TcpRelay, Streams, list[byt
 
 
 async def round_trips(
-    streams: Streams, data: bytes, since_s: float | None = None
+    streams: StreamPair, data: bytes, since_s: float | None = None
 ) -> float:
     """Return the echo's duration in round trips. A busy machine can only
     increase it.
     """
     began_s = time.monotonic() if since_s is None else since_s
     assert await ask(streams, data) == data
-    return (time.monotonic() - began_s) / (2 * (WAY_S - module.EARLY_S))
+    return (time.monotonic() - began_s) / (2 * (WAY_S - module.TIMER_SLACK_S))
 
 
-async def test_a_new_connection_shakes_hands_first(wires: Wires) -> None:
+async def test_new_connection_pays_for_the_tcp_handshake(
+    wires: EmulatedNetwork,
+) -> None:
     async with wired(wires) as (relay, streams, _):
         assert await round_trips(streams, b"old") >= 0.95
         dialled_s = time.monotonic()  # The handshake may start before connect returns.
@@ -65,7 +69,9 @@ async def test_a_new_connection_shakes_hands_first(wires: Wires) -> None:
         another[1].close()
 
 
-async def test_a_long_message_waits_for_slow_start(wires: Wires) -> None:
+async def test_large_message_is_delayed_by_tcp_slow_start(
+    wires: EmulatedNetwork,
+) -> None:
     """TCP sends ten packets at first and at most doubles that each round trip, so 200
     packets take five flights. A relay would pass them in one.
     """
@@ -73,29 +79,33 @@ async def test_a_long_message_waits_for_slow_start(wires: Wires) -> None:
         assert await round_trips(streams, bytes(200 * 1448)) >= 4
 
 
-async def test_lost_packets_are_sent_again(wires: Wires) -> None:
+async def test_lost_packets_are_retransmitted_by_tcp(wires: EmulatedNetwork) -> None:
     data = random.Random(1).randbytes(60_000)
     async with wired(wires) as (relay, streams, _):
         lost = iter([False, True, False, True, True])
-        relay.forth.drops = lambda: next(lost, False)  # type: ignore[method-assign]
+        relay.upstream.should_drop_packet = lambda: next(lost, False)  # type: ignore[method-assign]
         assert await ask(streams, data) == data
         assert next(lost, None) is None
 
 
-async def test_nothing_passes_a_cut_and_all_arrives_after_it(wires: Wires) -> None:
+async def test_data_sent_during_a_partition_arrives_after_it_heals(
+    wires: EmulatedNetwork,
+) -> None:
     async with wired(wires) as (relay, (reader, writer), heard):
-        relay.forth.weather = LinkConditions(cut=True)
+        relay.upstream.conditions = LinkConditions(cut=True)
         writer.write(b"second")
         assert await is_silent(reader)
         assert heard == [b"first"]
-        relay.forth.weather = FAIR
+        relay.upstream.conditions = HEALTHY_LINK
         async with asyncio.timeout(PATIENCE_S):
             assert await reader.readexactly(6) == b"second"
 
 
-async def test_a_cut_has_a_direction_and_leaves_other_links_alone(wires: Wires) -> None:
+async def test_one_way_partition_does_not_affect_other_links(
+    wires: EmulatedNetwork,
+) -> None:
     async with wired(wires) as (relay, streams, heard), wired(wires) as (_, other, _):
-        relay.back.weather = LinkConditions(cut=True)
+        relay.downstream.conditions = LinkConditions(cut=True)
         streams[1].write(b"second")
         async with asyncio.timeout(PATIENCE_S):
             while len(heard) < 2:
@@ -103,8 +113,8 @@ async def test_a_cut_has_a_direction_and_leaves_other_links_alone(wires: Wires) 
         assert await is_silent(streams[0])
 
 
-async def test_what_was_sent_before_an_end_arrives_and_then_the_end(
-    wires: Wires,
+async def test_data_sent_before_close_arrives_before_end_of_stream(
+    wires: EmulatedNetwork,
 ) -> None:
     data = random.Random(2).randbytes(300_000)
 
@@ -114,8 +124,8 @@ async def test_what_was_sent_before_an_end_arrives_and_then_the_end(
         await writer.wait_closed()
 
     async with await asyncio.start_server(tell, "127.0.0.1", 0) as server:
-        relay = wires.relay("a>b", *server.sockets[0].getsockname())
-        relay.forth.way_s = relay.back.way_s = 0.005
+        relay = wires.create_relay("a>b", *server.sockets[0].getsockname())
+        relay.upstream.one_way_delay_s = relay.downstream.one_way_delay_s = 0.005
         await relay.start()
         reader, writer = await asyncio.open_connection("127.0.0.1", relay.port)
         async with asyncio.timeout(PATIENCE_S):
@@ -124,9 +134,11 @@ async def test_what_was_sent_before_an_end_arrives_and_then_the_end(
         await relay.stop()
 
 
-async def test_a_server_that_is_gone_ends_the_connection(wires: Wires) -> None:
+async def test_emulated_link_closes_the_connection_when_the_server_is_down(
+    wires: EmulatedNetwork,
+) -> None:
     async with echo() as (port, _):
-        relay = wires.relay("a>b", "127.0.0.1", port)
+        relay = wires.create_relay("a>b", "127.0.0.1", port)
     await relay.start()
     reader, writer = await asyncio.open_connection("127.0.0.1", relay.port)
     async with asyncio.timeout(PATIENCE_S):
@@ -135,7 +147,9 @@ async def test_a_server_that_is_gone_ends_the_connection(wires: Wires) -> None:
     await relay.stop()
 
 
-async def test_a_crowd_has_a_connection_each(wires: Wires) -> None:
+async def test_many_concurrent_clients_each_get_their_own_connection(
+    wires: EmulatedNetwork,
+) -> None:
     async def visit(port: int, word: bytes) -> bytes:
         streams = await asyncio.open_connection("127.0.0.1", port)
         try:
@@ -143,17 +157,17 @@ async def test_a_crowd_has_a_connection_each(wires: Wires) -> None:
         finally:
             streams[1].close()
 
-    words = [b"%d" % number for number in range(2 * module.STOCK + 1)]
+    words = [b"%d" % number for number in range(2 * module.SOCKET_BATCH_SIZE + 1)]
     async with wired(wires) as (relay, _, _):
         assert await asyncio.gather(*(visit(relay.port, w) for w in words)) == words
 
 
 @pytest.mark.usefixtures("wires")
-async def test_the_machine_is_left_as_it_was() -> None:
+async def test_emulated_network_leaves_no_devices_descriptors_or_processes() -> None:
     own = psutil.Process()
     before = own.num_fds(), own.children()
-    another = await Wires.open()
-    assert module.DEVICE.decode() not in psutil.net_if_addrs()
+    another = await EmulatedNetwork.open()
+    assert module.TUN_DEVICE_NAME.decode() not in psutil.net_if_addrs()
     async with wired(another):
         pass
     await another.close()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.config import SECTIONS, ConfigError, foreign_variables, load_config
+from chandlery.node.config import SECTIONS, ConfigError, load_config, unknown_variables
 from tools.reference.source import descriptions
 
 ROOT = Path(__file__).parents[2]
@@ -26,7 +26,7 @@ def test_a_missing_setting_has_its_default(directory: Path) -> None:
     assert load_config(directory, environment={}).rpc.max_batch == 1_000
 
 
-def test_the_file_overrides_the_default(directory: Path) -> None:
+def test_config_file_overrides_the_default(directory: Path) -> None:
     config = load_config(directory, environment={})
     assert (config.rpc.port, config.p2p.peers) == (1, ("0xaa@h:1",))
 
@@ -64,13 +64,13 @@ def test_lists_in_the_environment_are_separated_by_commas(directory: Path) -> No
         ("CHANDLERY_HARVEST", "somebody else's"),
     ],
 )
-def test_variables_that_are_no_settings_are_left_alone(
+def test_unrelated_environment_variables_are_ignored(
     directory: Path, name: str, value: str
 ) -> None:
     assert load_config(directory, environment={name: value}).rpc.port == 1
 
 
-def test_every_variable_that_the_sources_read_is_known() -> None:
+def test_every_environment_variable_used_in_the_code_is_recognized() -> None:
     """Otherwise users who set the variable would be warned that it is unknown."""
     read = {
         name
@@ -79,7 +79,7 @@ def test_every_variable_that_the_sources_read_is_known() -> None:
         for name in re.findall(r"\bCHANDLERY_[A-Z0-9_]*[A-Z0-9]", path.read_text())
     }
     assert "CHANDLERY_PASSWORD" in read
-    assert foreign_variables(dict.fromkeys(read, "")) == []
+    assert unknown_variables(dict.fromkeys(read, "")) == []
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ def test_every_variable_that_the_sources_read_is_known() -> None:
         ("rpc = 1\n", "unknown section"),
     ],
 )
-def test_a_wrong_file_is_refused_with_its_fault_named(
+def test_invalid_config_file_is_rejected_with_a_reason(
     tmp_path: Path, text: str, message: str
 ) -> None:
     (tmp_path / "node.toml").write_text(text)
@@ -123,19 +123,19 @@ def test_a_wrong_file_is_refused_with_its_fault_named(
         ("CHANDLERY_PORT", "1"),
     ],
 )
-def test_a_wrong_variable_is_refused_by_name(
+def test_invalid_environment_variable_error_names_the_variable(
     directory: Path, name: str, value: str
 ) -> None:
     with pytest.raises(ConfigError, match=name):
         load_config(directory, environment={name: value})
 
 
-def test_settings_are_read_as_an_editor_saves_them(tmp_path: Path) -> None:
+def test_config_file_with_bom_and_crlf_is_accepted(tmp_path: Path) -> None:
     (tmp_path / "node.toml").write_bytes("[rpc]\r\nport = 1\r\n".encode("utf-8-sig"))
     assert load_config(tmp_path, environment={}).rpc.port == 1
 
 
-def test_a_directory_without_settings_is_no_node(tmp_path: Path) -> None:
+def test_missing_config_file_error_suggests_init(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="chandlery init"):
         load_config(tmp_path, environment={})
 
@@ -149,7 +149,7 @@ def test_a_directory_without_settings_is_no_node(tmp_path: Path) -> None:
         if type(field.default) is int and field.name != "standby_ms"
     ],
 )
-def test_every_number_set_to_zero_does_what_its_description_says(
+def test_numeric_settings_set_to_zero_behave_as_documented(
     tmp_path: Path, section: str, key: str
 ) -> None:
     record = SECTIONS[section]

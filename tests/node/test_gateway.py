@@ -15,9 +15,9 @@ from chandlery.common.timing import wait_until
 from chandlery.node.config import RpcConfig
 from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.execution.dev import RemoteFailed
-from chandlery.node.gateway.chain import ProvenChain
+from chandlery.node.gateway.chain import VerifiedChain
 from chandlery.node.gateway.gateway import Gateway
-from chandlery.node.gateway.nodes import Nodes
+from chandlery.node.gateway.nodes import UpstreamNodes
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.rpc.formats import header_json, hex_data
 from tests.node.chain.made_chain import BUYER, RECORD, MadeChain, continued_chain
@@ -80,35 +80,35 @@ async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[MadeNode]:
     await runner.cleanup()
 
 
-async def test_it_names_the_record_and_goes_no_further_until_that_is_accepted(
+async def test_gateway_stops_at_chain_continuation_until_it_is_accepted(
     node: MadeNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     genesis = node.chain.genesis
     with pytest.raises(RemoteFailed, match=f"after block 2 .*--continued {RECORD}"):
         await Gateway.open(genesis, [node.url], RpcConfig(port=0))
-    nodes = Nodes([node.url])
-    chain = ProvenChain(genesis, nodes)
+    nodes = UpstreamNodes([node.url])
+    chain = VerifiedChain(genesis, nodes)
     node.height = 2
-    assert await asyncio.to_thread(chain.follow)
-    assert (chain.head.number, chain.unaccepted) == (2, "")
+    assert await asyncio.to_thread(chain.update_head)
+    assert (chain.head.number, chain.continuation_error) == (2, "")
     node.height = 5
     caplog.clear()
     with caplog.at_level(logging.ERROR):
         for _ in range(3):
-            assert not await asyncio.to_thread(chain.follow)
-    assert (chain.head.number, RECORD in chain.unaccepted) == (2, True)
+            assert not await asyncio.to_thread(chain.update_head)
+    assert (chain.head.number, RECORD in chain.continuation_error) == (2, True)
     assert [RECORD in line for line in caplog.messages] == [True], "it is said once"
     accepted = frozenset([Hash32(bytes.fromhex(RECORD[2:]))])
-    told = ProvenChain(replace(genesis, accepted=accepted), nodes)
+    told = VerifiedChain(replace(genesis, accepted=accepted), nodes)
     for height in (3, 5):
         node.height = height
-        assert await asyncio.to_thread(told.follow)
+        assert await asyncio.to_thread(told.update_head)
         assert told.head.number == height
     assert len(told.signers(3)) == 2
     nodes.close()
 
 
-async def test_a_running_gateway_says_so_to_everybody_and_sends_nothing(
+async def test_unaccepted_continuation_fails_requests_and_blocks_sending(
     node: MadeNode,
 ) -> None:
     node.height = 2
@@ -126,7 +126,10 @@ async def test_a_running_gateway_says_so_to_everybody_and_sends_nothing(
             assert (await ask("eth_blockNumber"))["result"] == "0x2"
             node.height = 5
             await asyncio.to_thread(
-                wait_until, lambda: gateway.chain.unaccepted, "it notices", PATIENCE_S
+                wait_until,
+                lambda: gateway.chain.continuation_error,
+                "it notices",
+                PATIENCE_S,
             )
             sending = ("eth_sendRawTransaction", hex_data(raw))
             for question in (("eth_blockNumber",), sending):
@@ -144,7 +147,7 @@ async def test_a_gateway_that_cannot_verify_the_head_is_syncing_or_does_not_star
     try:
         node.height, node.withheld = 2, {"qbft_getCommitCertificate"}
         await asyncio.to_thread(
-            wait_until, lambda: gateway.chain.why_behind, "it notices", PATIENCE_S
+            wait_until, lambda: gateway.chain.lag_reason, "it notices", PATIENCE_S
         )
         handlers = gateway.rpc.dispatcher.handlers(["eth_syncing"])
         syncing = await handlers["eth_syncing"]([])
@@ -155,7 +158,7 @@ async def test_a_gateway_that_cannot_verify_the_head_is_syncing_or_does_not_star
         await Gateway.open(node.chain.genesis, [node.url], RpcConfig(port=0))
 
 
-async def test_a_starting_gateway_retries_and_then_names_the_nodes_failure(
+async def test_gateway_startup_retries_and_then_reports_upstream_error(
     node: MadeNode,
 ) -> None:
     node.height, node.outages = 2, 1
@@ -204,7 +207,7 @@ class Server:
         return web.json_response({"id": asked["id"], "result": self._name})
 
 
-async def test_a_silent_node_is_waited_for_once_and_heard_when_it_speaks_again(
+async def test_unresponsive_node_is_skipped_and_used_again_after_recovery(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(f"{NODES}.TIMEOUT_MS", 1_000)
@@ -218,10 +221,12 @@ async def test_a_silent_node_is_waited_for_once_and_heard_when_it_speaks_again(
 
         monkeypatch.setattr(f"{NODES}.ForkSettings", settings)
         well.speaks.set()
-        nodes = Nodes([silent.url, well.url])
+        nodes = UpstreamNodes([silent.url, well.url])
 
         async def told() -> list[list[str]]:
-            return await asyncio.to_thread(lambda: list(nodes.each([("eth_any", [])])))
+            return await asyncio.to_thread(
+                lambda: list(nodes.query_all([("eth_any", [])]))
+            )
 
         try:
             assert await told() == [["well"]]

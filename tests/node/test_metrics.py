@@ -4,8 +4,13 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.driver.measures import FIRST_ROUNDS, Histogram, Measures
-from chandlery.node.metrics import HISTOGRAMS, LABELS, NodeCollector, exposition
+from chandlery.node.driver.measures import LABELLED_ROUNDS, DriverMetrics, Histogram
+from chandlery.node.metrics import (
+    COUNTER_LABELS,
+    HISTOGRAMS,
+    NodeCollector,
+    render_metrics,
+)
 from tests.node.app.statuses import well
 
 STATUS: dict[str, Any] = {
@@ -16,34 +21,34 @@ STATUS: dict[str, Any] = {
 }
 
 
-def scraped(measures: Measures) -> dict[str, float]:
+def scraped(measures: DriverMetrics) -> dict[str, float]:
     """Scrape the metrics and return the value of each sample."""
     collector = NodeCollector(lambda: STATUS, measures.counters, measures.histograms)
-    lines = exposition(collector).decode().splitlines()
+    lines = render_metrics(collector).decode().splitlines()
     rows = [line.rsplit(" ", 1) for line in lines if not line.startswith("#")]
     return {name: float(value) for name, value in rows}
 
 
-def test_rounds_and_their_durations_are_told() -> None:
-    measures = Measures()
-    measures.entered(8, 0, 1_000)
-    measures.entered(8, 0, 1_200)  # The timer was only rescheduled.
-    measures.entered(8, 1, 1_400)
-    measures.committed(1)
-    measures.left(1_430)
-    measures.left(1_500)
-    measures.committed(FIRST_ROUNDS + 20)
+def test_round_counts_and_durations_are_exported() -> None:
+    measures = DriverMetrics()
+    measures.record_round_start(8, 0, 1_000)
+    measures.record_round_start(8, 0, 1_200)  # The timer was only rescheduled.
+    measures.record_round_start(8, 1, 1_400)
+    measures.record_commit(1)
+    measures.record_round_end(1_430)
+    measures.record_round_end(1_500)
+    measures.record_commit(LABELLED_ROUNDS + 20)
     found = scraped(measures)
     assert found['chandlery_commit_rounds_total{round="1"}'] == 1
-    assert found[f'chandlery_commit_rounds_total{{round="{FIRST_ROUNDS}+"}}'] == 1
+    assert found[f'chandlery_commit_rounds_total{{round="{LABELLED_ROUNDS}+"}}'] == 1
     assert found["chandlery_round_seconds_count"] == 2
     assert found["chandlery_round_seconds_sum"] == pytest.approx(0.43)
     assert found['chandlery_round_seconds_bucket{le="0.05"}'] == 1
     assert found['chandlery_round_seconds_bucket{le="0.5"}'] == 2
 
 
-def test_steps_are_told_by_event_and_buckets_add_up() -> None:
-    measures = Measures()
+def test_step_duration_histogram_is_cumulative_per_event_type() -> None:
+    measures = DriverMetrics()
     for seconds in (0.0004, 0.001, 0.2, 99.0):
         measures.step_s["TimerFired"].observe(seconds)
     found = scraped(measures)
@@ -52,7 +57,7 @@ def test_steps_are_told_by_event_and_buckets_add_up() -> None:
 
 
 def test_refusals_evidence_and_late_messages_are_counted() -> None:
-    measures = Measures()
+    measures = DriverMetrics()
     measures.pool_refused["nonce too low"] += 2
     measures.evidence["prepare"] += 1
     measures.late_messages["commit"] += 5
@@ -67,8 +72,8 @@ def test_refusals_evidence_and_late_messages_are_counted() -> None:
     assert found["chandlery_disk_bytes"] == 100 << 30
 
 
-def test_every_family_of_the_driver_has_a_name() -> None:
-    measures = Measures()
-    assert set(measures.counters()) <= set(LABELS)
+def test_every_driver_metric_family_is_registered() -> None:
+    measures = DriverMetrics()
+    assert set(measures.counters()) <= set(COUNTER_LABELS)
     assert set(measures.histograms()) == set(HISTOGRAMS)
     assert Histogram().count == 0

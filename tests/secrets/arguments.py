@@ -1,6 +1,7 @@
 """A classification of every command's arguments by how they may carry a secret.
 
-Add each new argument to one of the sets below, or `test_every_argument_is_known` fails.
+Add each new argument to one of the sets below, or
+`test_every_cli_text_argument_is_classified_for_leak_tests` fails.
 """
 
 import argparse

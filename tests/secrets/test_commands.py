@@ -34,7 +34,7 @@ def takes_text(action: argparse.Action) -> bool:
     return not (is_flag or action.choices or action.type in (int, float))
 
 
-def test_every_argument_is_known() -> None:
+def test_every_cli_text_argument_is_classified_for_leak_tests() -> None:
     arguments = {
         name_of(words, action)
         for words, parser in commands()
@@ -46,7 +46,7 @@ def test_every_argument_is_known() -> None:
     assert len(listed) == len(set(listed))
 
 
-def test_a_value_of_the_wrong_kind_is_not_repeated(
+def test_invalid_option_value_is_not_echoed_in_the_error(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     for words, parser in commands():
@@ -67,7 +67,7 @@ SECRET_FIELD = re.compile(
 )
 
 
-def test_no_object_has_a_secret_in_its_representation() -> None:
+def test_dataclasses_with_secret_fields_disable_their_repr() -> None:
     """Logs, tracebacks and --showlocals all print an object's repr."""
     for path in sources(*PACKAGES):
         # Check the text from each decorator to the first method.
@@ -100,7 +100,7 @@ def run(argument: str, value: str, capfd: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("argument", sorted(TEXTS))
-def test_a_text_is_not_repeated(
+def test_secret_passed_as_argument_text_is_not_leaked(
     argument: str, place: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     for text in marked.TEXTS.values():
@@ -109,7 +109,7 @@ def test_a_text_is_not_repeated(
 
 
 @pytest.mark.parametrize("argument", sorted(FILES))
-def test_a_file_is_not_repeated(
+def test_secret_in_an_argument_file_is_not_leaked(
     argument: str, place: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     path = place / "planted"
@@ -120,7 +120,7 @@ def test_a_file_is_not_repeated(
 
 
 @pytest.mark.parametrize("argument", sorted(FOLDERS))
-def test_a_folder_is_not_repeated(
+def test_secret_in_an_argument_directory_is_not_leaked(
     argument: str, place: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     for number, data in enumerate(marked.FILES.values()):

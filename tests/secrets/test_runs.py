@@ -50,9 +50,7 @@ def secret_url(url: str) -> str:
     return f"http://me:{marked.TOKEN}@{place}/v3/{marked.KEY}"
 
 
-def test_a_shop_is_opened_with_secrets_of_every_kind(
-    tmp_path: Path, told: Told
-) -> None:
+def test_shop_deploy_does_not_print_its_secrets(tmp_path: Path, told: Told) -> None:
     key = marked.private(tmp_path / "key.json", marked.keystore())
     pem = tmp_path / "delivery.pem"
     with RpcNode() as node:
@@ -64,7 +62,7 @@ def test_a_shop_is_opened_with_secrets_of_every_kind(
     assert not found_in(text.encode(), parts_of([secret]))
 
 
-def test_a_key_file_is_all_that_is_written_of_a_key(
+def test_key_import_does_not_print_or_store_the_plaintext_key(
     tmp_path: Path, told: Told, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("chandlery.node.storage.keystore.STRONG_SCRYPT_N", 2)
@@ -76,7 +74,7 @@ def test_a_key_file_is_all_that_is_written_of_a_key(
     assert not found_in((tmp_path / "made.json").read_bytes())
 
 
-def test_a_run_that_cannot_pay_tells_nothing_of_its_accounts(
+def test_benchmark_with_unfunded_accounts_does_not_leak_their_keys(
     tmp_path: Path, told: Told, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def calibrate(client: str) -> Calibration:
@@ -95,7 +93,7 @@ def test_a_run_that_cannot_pay_tells_nothing_of_its_accounts(
     assert not told_by(tmp_path)
 
 
-def test_a_dev_chain_keeps_what_only_its_user_knows(
+def test_dev_chain_does_not_leak_its_mnemonic_or_token(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("CHANDLERY_RPC_TOKEN", marked.TOKEN)
@@ -109,7 +107,7 @@ def test_a_dev_chain_keeps_what_only_its_user_knows(
     assert not [f for f in files_below(folder) if found_in(f.read_bytes(), parts)]
 
 
-def test_a_network_keeps_its_secrets_in_the_files_for_them(tmp_path: Path) -> None:
+def test_local_network_stores_secrets_only_in_key_files(tmp_path: Path) -> None:
     folder, said = tmp_path / "network", ""
     for words in (
         UP,
@@ -176,7 +174,7 @@ def provider() -> Iterator[Provider]:
 
 
 @pytest.mark.long
-def test_a_run_at_a_providers_address_goes_on_and_is_done_again(
+def test_running_and_resuming_a_benchmark_does_not_leak_the_provider_url(
     provider: Provider, tmp_path: Path, told: Told
 ) -> None:
     scenario = short_scenario(tmp_path, load_s=3)

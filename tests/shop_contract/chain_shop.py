@@ -9,8 +9,8 @@ from functools import cache
 from eth_hash.auto import keccak
 
 from chandlery.shop_contract.artifact import load_artifact
-from chandlery.shop_contract.conformance import ContractAdapter, Sent
-from chandlery.shop_contract.conformance.runner import take_opening
+from chandlery.shop_contract.conformance import ContractAdapter, TransactionOutcome
+from chandlery.shop_contract.conformance.runner import run_setup_steps
 from tests.shop_contract.evm import START_S, Evm, Result
 from tests.shop_contract.hostile import Hostile
 
@@ -32,7 +32,7 @@ def _deployed(bytecode: bytes) -> tuple[Evm, bytes]:
 @cache
 def _opened(bytecode: bytes) -> "HostileShop":
     shop = HostileShop()
-    take_opening(ContractAdapter(shop))
+    run_setup_steps(ContractAdapter(shop))
     return shop
 
 
@@ -56,18 +56,18 @@ class EvmShop:
             self.funded[account] = PURSE
         return address_of(account)
 
-    def send(self, account: str, data: bytes, value: int) -> Sent:
+    def send(self, account: str, data: bytes, value: int) -> TransactionOutcome:
         result = self.transact(account, data, value)
-        return Sent(result.success, result.output)
+        return TransactionOutcome(result.success, result.output)
 
     def transact(self, account: str, data: bytes, value: int = 0) -> Result:
         result = self.evm.transact(self.address(account), self.shop, data, value)
         self.gas.append(result.gas_used)
         return result
 
-    def call(self, data: bytes) -> Sent:
+    def call(self, data: bytes) -> TransactionOutcome:
         success, output = self.evm.call(self.shop, data)
-        return Sent(success, output)
+        return TransactionOutcome(success, output)
 
     def now_s(self) -> int:
         return self.evm.now_s

@@ -11,8 +11,8 @@ from pathlib import Path
 from chandlery import shop_contract
 from chandlery.shop_contract.artifact import encode_call, load_artifact
 from chandlery.shop_contract.conformance import ContractAdapter
-from chandlery.shop_contract.conformance.adapter import request_tuple
-from chandlery.shop_contract.conformance.runner import take_opening
+from chandlery.shop_contract.conformance.adapter import request_to_abi_tuple
+from chandlery.shop_contract.conformance.runner import run_setup_steps
 from chandlery.shop_contract.rules import Design, OrderRequest
 from chandlery.shop_contract.rules.reasons import CLAIM_WINDOW_S, DELIVERY_WINDOW_S
 from tests.shop_contract.chain_shop import EvmShop
@@ -26,7 +26,7 @@ class _Meter:
 
     def __init__(self) -> None:
         self.chain = EvmShop()
-        take_opening(ContractAdapter(self.chain))
+        run_setup_steps(ContractAdapter(self.chain))
         self.placed = 0
         self.costs: dict[str, int] = {}
 
@@ -36,12 +36,12 @@ class _Meter:
         return OrderRequest(Design(0, 1, 1), 2, 2500, reference, envelope)
 
     def place(self, envelope: bytes = ENVELOPE, name: str = "") -> int:
-        call = encode_call("place", *request_tuple(self.request(envelope)))
+        call = encode_call("place", *request_to_abi_tuple(self.request(envelope)))
         self._send("alice", call, 5000, name)
         return self.placed
 
     def batch(self, size: int, envelope: bytes, name: str) -> None:
-        requests = [request_tuple(self.request(envelope)) for _ in range(size)]
+        requests = [request_to_abi_tuple(self.request(envelope)) for _ in range(size)]
         self._send("alice", encode_call("place_batch", requests), size * 5000, name)
 
     def do(self, account: str, name: str, *arguments: object, label: str = "") -> None:

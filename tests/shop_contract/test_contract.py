@@ -15,8 +15,8 @@ from chandlery.shop_contract.artifact import (
     revert_reason,
 )
 from chandlery.shop_contract.conformance import ContractAdapter
-from chandlery.shop_contract.conformance.adapter import request_tuple
-from chandlery.shop_contract.conformance.runner import take_opening
+from chandlery.shop_contract.conformance.adapter import request_to_abi_tuple
+from chandlery.shop_contract.conformance.runner import run_setup_steps
 from chandlery.shop_contract.rules import Design, OrderRequest
 from chandlery.shop_contract.rules import reasons as limits
 from tests.shop_contract.calls import plain_calls
@@ -36,13 +36,13 @@ PILLAR = Design(0, 0, 0)
 def request(number: int, design: Design = PILLAR, **kwargs: Any) -> Any:
     fields = {"quantity": 2, "maximum_price": 2500, "delivery": b"sealed", **kwargs}
     reference = number.to_bytes(32, "big")
-    return request_tuple(OrderRequest(design, reference=reference, **fields))
+    return request_to_abi_tuple(OrderRequest(design, reference=reference, **fields))
 
 
 @pytest.fixture
 def chain() -> EvmShop:
     chain = EvmShop()
-    take_opening(ContractAdapter(chain))
+    run_setup_steps(ContractAdapter(chain))
     return chain
 
 
@@ -72,7 +72,7 @@ def events(chain: EvmShop, account: str, call: bytes, value: int = 0) -> list[An
 
 
 def view(chain: EvmShop, function: str, *arguments: object) -> Any:
-    return ContractAdapter(chain).view(function, *arguments)
+    return ContractAdapter(chain).call_view(function, *arguments)
 
 
 def word(chain: EvmShop, account: str, call: bytes, value: int = 0) -> str | None:
@@ -81,7 +81,7 @@ def word(chain: EvmShop, account: str, call: bytes, value: int = 0) -> str | Non
     return revert_reason(result.output)
 
 
-def test_placing_logs_the_order_and_its_envelope(chain: EvmShop) -> None:
+def test_placing_an_order_emits_order_and_delivery_events(chain: EvmShop) -> None:
     placed = events(chain, "alice", encode_call("place", *request(5)), 2000)
     reference = (5).to_bytes(32, "big")
     assert placed == [
@@ -112,7 +112,9 @@ def test_placing_logs_the_order_and_its_envelope(chain: EvmShop) -> None:
     ]
 
 
-def test_an_order_that_follows_the_profile_logs_no_envelope(chain: EvmShop) -> None:
+def test_order_using_the_profile_address_emits_no_delivery_event(
+    chain: EvmShop,
+) -> None:
     profile = events(chain, "alice", encode_call("set_profile", b"home"))
     fields = {"account": "alice", "digest": keccak(b"home"), "envelope": b"home"}
     assert profile == [("ProfileChanged", fields)]
@@ -140,7 +142,7 @@ def test_every_transition_logs_status_actor_and_deadline(chain: EvmShop) -> None
 @pytest.mark.parametrize(
     ("account", "function", "status"), [("alice", "cancel", 6), ("owner", "refund", 7)]
 )
-def test_money_given_back_is_credited_to_the_buyer(
+def test_refunds_are_credited_to_the_buyer(
     chain: EvmShop, account: str, function: str, status: int
 ) -> None:
     chain.transact("alice", encode_call("place", *request(1)), 2000)
@@ -151,7 +153,7 @@ def test_money_given_back_is_credited_to_the_buyer(
     assert ended == ("OrderMoved", final)
 
 
-def test_expiry_and_release_are_logged_as_such(chain: EvmShop) -> None:
+def test_expiry_and_release_emit_their_status_events(chain: EvmShop) -> None:
     for number in (1, 2):
         chain.transact("alice", encode_call("place", *request(number)), 2000)
     chain.transact("moulder", encode_call("mould", 2))
@@ -164,7 +166,7 @@ def test_expiry_and_release_are_logged_as_such(chain: EvmShop) -> None:
     assert (released[1]["status"], released[1]["deadline"]) == (5, 0)
 
 
-def test_a_withdrawal_logs_who_and_where_to(chain: EvmShop) -> None:
+def test_withdrawal_event_includes_account_and_recipient(chain: EvmShop) -> None:
     for number in (1, 2):
         chain.transact("alice", encode_call("place", *request(number)), 2000)
         chain.transact("alice", encode_call("cancel", number))
@@ -178,7 +180,9 @@ def test_a_withdrawal_logs_who_and_where_to(chain: EvmShop) -> None:
     assert chain.evm.balance(address_of("bob")) == PURSE + 2000
 
 
-def test_money_is_not_sent_to_nobody(chain: EvmShop) -> None:
+def test_withdrawal_to_the_zero_address_or_the_contract_is_rejected(
+    chain: EvmShop,
+) -> None:
     chain.transact("alice", encode_call("place", *request(1)), 2000)
     chain.transact("alice", encode_call("cancel", 1))
     nowhere = encode_call("withdraw", bytes(20))
@@ -187,7 +191,7 @@ def test_money_is_not_sent_to_nobody(chain: EvmShop) -> None:
     assert view(chain, "owed", address_of("alice")) == 2000
 
 
-def test_keeping_shop_is_logged(chain: EvmShop) -> None:
+def test_catalogue_and_staff_changes_emit_events(chain: EvmShop) -> None:
     added = events(chain, "owner", encode_call("add_option", 2, "cedar"))
     option = {"kind": 2, "option": 2, "name": "cedar", "catalogue_version": 8}
     assert added == [("OptionAdded", option)]
@@ -214,7 +218,7 @@ def test_keeping_shop_is_logged(chain: EvmShop) -> None:
             assert events(chain, "owner", call) == [(event, fields)]
 
 
-def test_ownership_is_handed_over_in_two_logged_steps(chain: EvmShop) -> None:
+def test_two_step_ownership_transfer_emits_both_events(chain: EvmShop) -> None:
     both = {"previous_owner": "owner", "new_owner": "bob"}
     offer = encode_call("transfer_ownership", address_of("bob"))
     assert events(chain, "owner", offer) == [("OwnershipTransferStarted", both)]
@@ -226,13 +230,13 @@ def test_ownership_is_handed_over_in_two_logged_steps(chain: EvmShop) -> None:
     assert view(chain, "pending_owner") == "0x" + bytes(20).hex()
 
 
-def test_an_offer_can_be_withdrawn(chain: EvmShop) -> None:
+def test_withdrawn_ownership_offer_cannot_be_accepted(chain: EvmShop) -> None:
     chain.transact("owner", encode_call("transfer_ownership", address_of("bob")))
     chain.transact("owner", encode_call("transfer_ownership", bytes(20)))
     assert word(chain, "bob", encode_call("accept_ownership")) == "not_authorized"
 
 
-def test_the_delivery_key_is_the_owners_to_publish(chain: EvmShop) -> None:
+def test_only_the_owner_can_set_the_delivery_key(chain: EvmShop) -> None:
     key = b"\x04" + bytes(range(64))
     call = encode_call("set_delivery_key", key)
     assert word(chain, "alice", call) == "not_authorized"
@@ -244,7 +248,7 @@ def test_the_delivery_key_is_the_owners_to_publish(chain: EvmShop) -> None:
     assert view(chain, "delivery_key") == key[::-1]
 
 
-def test_an_order_shows_everything_about_it(chain: EvmShop) -> None:
+def test_order_view_returns_all_current_order_fields(chain: EvmShop) -> None:
     chain.transact("alice", encode_call("set_profile", b"home"))
     call = encode_call("place", *request(1, Design(0, 1, 1), quantity=3, delivery=b""))
     assert chain.transact("alice", call, 7500).success
@@ -274,7 +278,7 @@ def test_an_order_shows_everything_about_it(chain: EvmShop) -> None:
     assert view(chain, "order", 1) == moulding
 
 
-def test_the_last_address_of_an_order_is_the_one_that_counts(chain: EvmShop) -> None:
+def test_order_keeps_the_digest_of_its_latest_delivery_address(chain: EvmShop) -> None:
     def digest(number: int) -> bytes:
         return bytes(view(chain, "order", number)["delivery_digest"])
 
@@ -302,7 +306,7 @@ def test_the_last_address_of_an_order_is_the_one_that_counts(chain: EvmShop) -> 
     assert digest(1) == digest(2) == keccak(b"home again")
 
 
-def test_an_order_that_does_not_exist_is_empty(chain: EvmShop) -> None:
+def test_unknown_order_reads_as_zero_values(chain: EvmShop) -> None:
     empty = view(chain, "order", 1)
     assert empty["status"] == empty["total"] == 0
     assert view(chain, "order_of", address_of("alice"), bytes(32)) == 0
@@ -324,7 +328,7 @@ def test_orders_are_found_by_reference_and_by_page(chain: EvmShop) -> None:
     assert view(chain, "orders", 71, 5) == view(chain, "orders", 1, 0) == []
 
 
-def test_the_catalogue_is_read_in_one_call_and_the_shelf_in_another(
+def test_catalogue_and_stock_are_each_readable_in_one_call(
     chain: EvmShop,
 ) -> None:
     assert view(chain, "catalogue") == {
@@ -351,7 +355,7 @@ def test_the_catalogue_is_read_in_one_call_and_the_shelf_in_another(
     assert view(chain, "escrowed") == 0
 
 
-def test_pausing_changes_nothing_else_in_the_books(chain: EvmShop) -> None:
+def test_pausing_keeps_escrow_order_count_and_catalogue_version(chain: EvmShop) -> None:
     chain.transact("alice", encode_call("place", *request(1)), 2000)
     for paused in (True, True, False, False):
         chain.transact("owner", encode_call("set_paused", paused))
@@ -360,7 +364,7 @@ def test_pausing_changes_nothing_else_in_the_books(chain: EvmShop) -> None:
         assert view(chain, "catalogue_version") == 7
 
 
-def test_money_forced_upon_the_shop_is_the_owners(chain: EvmShop) -> None:
+def test_owner_can_claim_ether_forced_into_the_contract(chain: EvmShop) -> None:
     chain.transact("alice", encode_call("place", *request(1)), 2000)
     chain.transact("alice", encode_call("place", *request(2)), 2000)
     chain.transact("alice", encode_call("cancel", 2))
@@ -375,7 +379,7 @@ def test_money_forced_upon_the_shop_is_the_owners(chain: EvmShop) -> None:
     assert word(chain, "owner", claim) == "nothing_owed"
 
 
-def test_money_cannot_come_in_but_with_an_order(chain: EvmShop) -> None:
+def test_ether_sent_without_an_order_is_rejected(chain: EvmShop) -> None:
     for call in (b"", b"\x01\x02\x03\x04", encode_call("set_profile", b"x")):
         assert not chain.transact("alice", call, 5).success
     assert word(chain, "alice", b"") is None
@@ -383,17 +387,17 @@ def test_money_cannot_come_in_but_with_an_order(chain: EvmShop) -> None:
 
 
 @pytest.mark.parametrize("name", plain_calls("nonpayable", "view", "pure"))
-def test_only_placing_takes_money(chain: EvmShop, name: str) -> None:
+def test_nonpayable_functions_revert_when_sent_ether(chain: EvmShop, name: str) -> None:
     """The payable check reverts without a reason, before any other check runs."""
     result = chain.transact("owner", plain_calls("nonpayable", "view", "pure")[name], 1)
     assert (result.success, result.output) == (False, b"")
 
 
-def test_placing_is_all_that_takes_money() -> None:
+def test_only_place_and_place_batch_are_payable() -> None:
     assert set(plain_calls("payable")) == {"place/7", "place_batch/1"}
 
 
-def test_the_deployer_is_the_first_owner_and_that_is_logged() -> None:
+def test_deployment_makes_the_deployer_owner_and_emits_an_event() -> None:
     evm = Evm()
     result = evm.transact(address_of("bob"), b"", load_artifact().bytecode)
     [(_, topics, data)] = result.logs
@@ -404,12 +408,12 @@ def test_the_deployer_is_the_first_owner_and_that_is_logged() -> None:
     assert decode_result("owner", output) == owners["new_owner"]
 
 
-def test_an_unknown_kind_of_option_is_named(chain: EvmShop) -> None:
+def test_unknown_option_kind_reverts_with_unknown_option(chain: EvmShop) -> None:
     call = encode_call("add_option", 3, "wick")
     assert word(chain, "owner", call) == "unknown_option"
 
 
-def test_the_contract_declares_the_limits_of_the_rules(chain: EvmShop) -> None:
+def test_contract_limits_match_the_python_rules(chain: EvmShop) -> None:
     named = [name for name in vars(limits) if name.isupper()]
     on_chain = [
         n for n in named if n not in {"DAY_S", "PAY_WINDOW_S", "REFERENCE_BYTES"}
@@ -420,7 +424,7 @@ def test_the_contract_declares_the_limits_of_the_rules(chain: EvmShop) -> None:
         assert value == getattr(limits, name), name
 
 
-def test_a_batch_returns_its_first_id(chain: EvmShop) -> None:
+def test_place_batch_returns_the_first_order_id(chain: EvmShop) -> None:
     chain.transact("bob", encode_call("place", *request(1)), 2000)
     call = encode_call("place_batch", [request(1), request(2)])
     result = chain.transact("alice", call, 4000)

@@ -20,7 +20,7 @@ DEADLINE_S = 60
 
 
 @pytest.mark.smoke
-def test_ctrl_c_stops_the_network_and_removes_what_was_made() -> None:
+def test_ctrl_c_stops_the_demo_network_and_removes_its_directory() -> None:
     command = [sys.executable, "-m", "chandlery", "shop", "demo", "--validators", "1"]
     with subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
@@ -48,7 +48,7 @@ def test_ctrl_c_stops_the_network_and_removes_what_was_made() -> None:
     )
 
 
-def test_a_network_left_up_must_have_a_place() -> None:
+def test_leave_up_option_requires_a_directory() -> None:
     parser = argparse.ArgumentParser()
     configure(parser)
     arguments = parser.parse_args(["--leave-up"])

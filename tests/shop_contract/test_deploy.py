@@ -75,7 +75,7 @@ def test_a_deployed_shop_sells_the_whole_catalogue(
     assert stat.S_IMODE(pem.stat().st_mode) == 0o600
 
 
-def test_an_older_chain_gets_what_it_understands(
+def test_deploy_works_on_a_chain_without_base_fee_or_cancun_opcodes(
     key: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The chain has no base fee and none of the Shanghai and Cancun opcodes."""
@@ -93,7 +93,7 @@ def test_an_older_chain_gets_what_it_understands(
 
 
 @pytest.mark.slow
-def test_a_local_networks_first_account_opens_a_shop(
+def test_deploy_uses_the_first_account_of_a_local_network(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     accounts = tmp_path / "accounts.json"
@@ -109,7 +109,7 @@ def test_a_local_networks_first_account_opens_a_shop(
 
 
 @pytest.mark.slow
-def test_accounts_of_a_local_network_stand_for_it_where_the_chain_is_the_same(
+def test_deploy_links_the_local_network_only_if_the_genesis_matches(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     accounts = tmp_path / "accounts.json"
@@ -130,7 +130,7 @@ def test_accounts_of_a_local_network_stand_for_it_where_the_chain_is_the_same(
             (tmp_path / "node1/shop.json").unlink(missing_ok=True)
 
 
-def test_an_owner_without_money_is_told_how_to_get_some(key: Path) -> None:
+def test_deploy_with_an_unfunded_owner_explains_how_to_fund_it(key: Path) -> None:
     class Poor(RpcNode):
         def eth_sendRawTransaction(self, raw: str) -> str:
             raise ValueError("insufficient funds for gas * price + value")
@@ -139,7 +139,7 @@ def test_an_owner_without_money_is_told_how_to_get_some(key: Path) -> None:
         deploy("--rpc", node.url, "--key", key)
 
 
-def test_an_encrypted_key_file_asks_for_its_password(
+def test_encrypted_key_file_requires_the_correct_password(
     key: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     keystore = Account.encrypt(OWNER.key, "candle", kdf="pbkdf2", iterations=2)
@@ -153,7 +153,7 @@ def test_an_encrypted_key_file_asks_for_its_password(
     assert OWNER.address in capsys.readouterr().out
 
 
-def test_a_key_that_others_may_read_is_refused_for_safety(key: Path) -> None:
+def test_key_file_readable_by_others_exits_with_code_3(key: Path) -> None:
     key.chmod(0o644)
     with pytest.raises(ShopError, match="chmod 600") as refused:
         deploy("--rpc", f"http://{CLOSED_PORT}", "--key", key)
@@ -175,7 +175,7 @@ def test_a_key_that_others_may_read_is_refused_for_safety(key: Path) -> None:
         (("--rpc", f"http://{CLOSED_PORT}", "--catalogue", os.devnull), os.devnull),
     ],
 )
-def test_bad_input_is_said_in_one_sentence(
+def test_invalid_deploy_arguments_raise_a_descriptive_error(
     key: Path, words: tuple[str, ...], said: str
 ) -> None:
     with pytest.raises(ShopError, match=said):
@@ -192,7 +192,7 @@ def test_bad_input_is_said_in_one_sentence(
     ],
     ids=["code page", "nested", "twice", "incomplete"],
 )
-def test_a_catalogue_that_cannot_be_read_is_named(
+def test_unreadable_catalogue_file_raises_a_descriptive_error(
     key: Path, tmp_path: Path, content: bytes, said: str
 ) -> None:
     path = tmp_path / "mine.json"
@@ -210,18 +210,20 @@ def test_a_file_without_a_key_is_refused(key: Path, text: str) -> None:
         deploy("--demo-key", key, "--rpc", f"http://{CLOSED_PORT}")
 
 
-def test_a_directory_that_is_no_network_is_refused(tmp_path: Path) -> None:
+def test_deploy_rejects_a_directory_that_is_not_a_network(tmp_path: Path) -> None:
     with pytest.raises(ShopError, match="cannot read the key file"):
         deploy("--network", tmp_path)
 
 
-def test_a_nodes_refusal_is_passed_on(key: Path) -> None:
+def test_deploy_reports_the_rpc_error_from_the_node(key: Path) -> None:
     answers = {"eth_getBlockByNumber": {"baseFeePerGas": "0x0"}}
     with RpcNode(answers) as node, pytest.raises(ShopError, match="less than block"):
         deploy("--rpc", node.url, "--key", key)
 
 
-def test_a_transaction_that_fails_names_the_half_open_shop(key: Path) -> None:
+def test_failed_setup_transaction_reports_the_incomplete_shop_address(
+    key: Path,
+) -> None:
     address = "0x" + "12" * 20
     receipt = {
         "status": "0x1",
@@ -245,7 +247,7 @@ def test_a_transaction_that_fails_names_the_half_open_shop(key: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "-----BEGIN PRIVATE KEY-----\n"])
-def test_a_file_that_is_no_delivery_key_is_refused(
+def test_invalid_delivery_key_file_is_rejected(
     key: Path, tmp_path: Path, text: str
 ) -> None:
     pem = tmp_path / "delivery.pem"
@@ -255,7 +257,7 @@ def test_a_file_that_is_no_delivery_key_is_refused(
         deploy("--key", key, "--rpc", f"http://{CLOSED_PORT}", "--delivery-key", pem)
 
 
-def test_a_local_network_is_told_where_its_shop_is(tmp_path: Path) -> None:
+def test_deploy_writes_the_shop_address_to_every_local_node(tmp_path: Path) -> None:
     accounts = [{"private_key": "0x" + "07" * 32}]
     with RpcNode() as node:
         (tmp_path / "descriptor.json").write_text(
@@ -276,7 +278,7 @@ def test_a_local_network_is_told_where_its_shop_is(tmp_path: Path) -> None:
     assert stat.S_IMODE((tmp_path / "delivery.pem").stat().st_mode) == 0o600
 
 
-def test_a_deployment_waits_out_limits_and_follows_higher_gas_estimates(
+def test_deploy_retries_on_rate_limits_and_uses_higher_gas_estimates(
     monkeypatch: pytest.MonkeyPatch, key: Path
 ) -> None:
     refusals = ["account limit exceeded", "rate limit exceeded"]
@@ -292,7 +294,7 @@ def test_a_deployment_waits_out_limits_and_follows_higher_gas_estimates(
             return super().eth_sendRawTransaction(raw)
 
     limits: list[bytes] = []
-    monkeypatch.setattr("chandlery.common.rpc_limits.FIRST_WAIT_S", 0.001)
+    monkeypatch.setattr("chandlery.common.rpc_limits.INITIAL_BACKOFF_S", 0.001)
     with Limited() as node:
         assert deploy("--rpc", node.url, "--key", key) == 0
     assert {int.from_bytes(gas) for gas in limits[1:]} == {3_300_000}

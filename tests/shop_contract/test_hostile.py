@@ -4,8 +4,8 @@ import pytest
 
 from chandlery.shop_contract.artifact import decode_result, encode_call, revert_reason
 from chandlery.shop_contract.conformance import ContractAdapter
-from chandlery.shop_contract.conformance.adapter import request_tuple
-from chandlery.shop_contract.conformance.runner import take_opening
+from chandlery.shop_contract.conformance.adapter import request_to_abi_tuple
+from chandlery.shop_contract.conformance.runner import run_setup_steps
 from chandlery.shop_contract.rules import Design, OrderRequest
 from tests.shop_contract.calls import plain_calls
 from tests.shop_contract.chain_shop import PURSE, HostileShop
@@ -25,7 +25,7 @@ def chain() -> HostileShop:
     """
     chain = HostileShop()
     shop = ContractAdapter(chain)
-    take_opening(shop)
+    run_setup_steps(shop)
     assert shop.place("alice", request(1), 1000) == 1
     assert shop.place("hostile", request(2), 1000) == 2
     assert chain.send("hostile", encode_call("cancel", 2), 0).success
@@ -42,7 +42,7 @@ def balance(chain: HostileShop) -> int:
 
 
 @pytest.mark.parametrize("mode", [Mode.REFUSE, Mode.SHOUT])
-def test_a_refused_payment_is_rejected_and_stays_owed(
+def test_withdrawal_to_a_reverting_receiver_fails_and_keeps_the_credit(
     chain: HostileShop, mode: Mode
 ) -> None:
     chain.hostile.arm(mode)
@@ -52,7 +52,9 @@ def test_a_refused_payment_is_rejected_and_stays_owed(
     assert balance(chain) == 3000
 
 
-def test_who_cannot_receive_names_someone_who_can(chain: HostileShop) -> None:
+def test_account_that_cannot_receive_can_withdraw_to_another_address(
+    chain: HostileShop,
+) -> None:
     chain.hostile.arm(Mode.REFUSE)
     friend = chain.address("friend")
     result = chain.transact("hostile", encode_call("withdraw", friend))
@@ -62,7 +64,9 @@ def test_who_cannot_receive_names_someone_who_can(chain: HostileShop) -> None:
     assert balance(chain) == 2000
 
 
-def test_burning_all_gas_gains_nothing_and_keeps_the_credit(chain: HostileShop) -> None:
+def test_withdrawal_to_a_gas_burning_receiver_keeps_the_credit(
+    chain: HostileShop,
+) -> None:
     chain.hostile.arm(Mode.BURN)
     call = encode_call("withdraw")
     attempt = chain.evm.transact(chain.hostile.address, chain.shop, call, gas=400_000)
@@ -79,16 +83,16 @@ REENTRIES = {
     "cancel": (encode_call("cancel", 3), 0),
     "redirect": (encode_call("redirect", 3, b"elsewhere"), 0),
     "profile": (encode_call("set_profile", b"elsewhere"), 0),
-    "place": (encode_call("place", *request_tuple(request(4))), 0),
-    "place and pay": (encode_call("place", *request_tuple(request(4))), 1000),
-    "batch": (encode_call("place_batch", [request_tuple(request(4))]), 1000),
+    "place": (encode_call("place", *request_to_abi_tuple(request(4))), 0),
+    "place and pay": (encode_call("place", *request_to_abi_tuple(request(4))), 1000),
+    "batch": (encode_call("place_batch", [request_to_abi_tuple(request(4))]), 1000),
     # Views are locked too, because the state is inconsistent during a payment.
     "a view": (encode_call("liabilities"), 0),
 }
 
 
 @pytest.mark.parametrize("again", REENTRIES)
-def test_nothing_can_be_called_while_the_shop_pays(
+def test_reentrant_call_during_withdrawal_fails_and_moves_no_funds(
     chain: HostileShop, again: str
 ) -> None:
     payload, money = REENTRIES[again]
@@ -109,7 +113,7 @@ LOCKED = plain_calls("payable", "nonpayable", "view")
 
 
 @pytest.mark.parametrize("name", sorted(LOCKED.keys() - CONSTANTS))
-def test_every_function_is_locked_while_the_shop_pays(
+def test_reentrancy_lock_covers_every_function_during_withdrawal(
     chain: HostileShop, name: str
 ) -> None:
     """The re-entrancy lock reverts without a reason, before any other check runs."""
@@ -119,10 +123,10 @@ def test_every_function_is_locked_while_the_shop_pays(
     assert chain.hostile.answer() == b""
 
 
-def test_an_owner_that_re_enters_cannot_claim_what_it_is_being_paid() -> None:
+def test_reentrant_owner_cannot_claim_funds_being_withdrawn() -> None:
     """Each of these calls would be allowed outside a payment."""
     chain = HostileShop()
-    take_opening(ContractAdapter(chain))
+    run_setup_steps(ContractAdapter(chain))
     call = encode_call("transfer_ownership", chain.hostile.address)
     assert chain.send("owner", call, 0).success
     assert chain.send("hostile", encode_call("accept_ownership"), 0).success
@@ -139,7 +143,7 @@ def test_an_owner_that_re_enters_cannot_claim_what_it_is_being_paid() -> None:
     assert balance(chain) == 0
 
 
-def test_a_hostile_buyer_does_not_hold_up_the_shop(chain: HostileShop) -> None:
+def test_buyer_that_rejects_payments_cannot_block_the_shop(chain: HostileShop) -> None:
     """Refunds are credited rather than sent, so the shop never calls the buyer."""
     chain.hostile.arm(Mode.REFUSE)
     for account, call in (
@@ -154,6 +158,6 @@ def test_a_hostile_buyer_does_not_hold_up_the_shop(chain: HostileShop) -> None:
     assert balance(chain) == owed(chain, "hostile") == 1000
 
 
-def test_the_hostile_contract_is_what_its_source_compiles_to() -> None:
+def test_hostile_contract_bytecode_matches_its_source() -> None:
     command = "write `tests.shop_contract.hostile.compiled()` into it"
     assert CODE.read_text().strip() == compiled(), command

@@ -6,17 +6,17 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from chandlery.shop_contract.jsonrpc import JsonRpc, ShopError, quantity
+from chandlery.shop_contract.jsonrpc import JsonRpcClient, ShopError, call_for_quantity
 from tests.closed_port import CLOSED_PORT
 
 
-def test_a_secret_in_an_address_is_not_repeated() -> None:
-    rpc = JsonRpc(f" http://ada:hunter2@{CLOSED_PORT}/hunter2 ")
+def test_credentials_in_the_endpoint_url_are_redacted_in_errors() -> None:
+    rpc = JsonRpcClient(f" http://ada:hunter2@{CLOSED_PORT}/hunter2 ")
     with pytest.raises(ShopError, match="does not answer") as refused:
         rpc.call("eth_chainId")
     assert str(refused.value).startswith(f"http://***@{CLOSED_PORT}/*** does not")
     with pytest.raises(ShopError, match="invalid endpoint"):
-        JsonRpc("localhost")
+        JsonRpcClient("localhost")
 
 
 @pytest.fixture
@@ -54,10 +54,10 @@ def answering() -> Iterator[tuple[str, list[bytes]]]:
         (b'{"result": true}', "is it an Ethereum node"),
     ],
 )
-def test_an_answer_that_is_none_is_refused(
+def test_malformed_rpc_response_raises_shop_error(
     answering: tuple[str, list[bytes]], body: bytes, told: str
 ) -> None:
     url, bodies = answering
     bodies[0] = body
     with pytest.raises(ShopError, match=told):
-        quantity(JsonRpc(url), "eth_chainId")
+        call_for_quantity(JsonRpcClient(url), "eth_chainId")

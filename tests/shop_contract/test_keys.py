@@ -7,19 +7,19 @@ import hashlib
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from chandlery.common.keystore import public_bytes
+from chandlery.common.keystore import public_key_bytes
 from chandlery.shop_contract.keys import (
     MAX_TEXT_BYTES,
-    DeliveryError,
+    DeliveryEncryptionError,
+    decrypt_delivery,
+    encrypt_delivery,
     point_to,
     read_pointer,
-    seal,
-    unseal,
 )
 from chandlery.shop_contract.rules.reasons import MAX_DELIVERY_BYTES
 
 KEY = ec.derive_private_key(0x5EA1, ec.SECP256R1())
-SHOP_KEY = public_bytes(KEY.public_key())
+SHOP_KEY = public_key_bytes(KEY.public_key())
 CONTEXT = b"shop" * 5 + b"alice" * 4
 ADDRESS = "Zoë Wickham, 12 Tallow Lane, Beeswax-on-Sea"
 
@@ -33,68 +33,71 @@ GOLDEN = bytes.fromhex(
 )
 
 
-def test_the_shop_opens_what_was_sealed_for_it() -> None:
-    assert unseal(seal(ADDRESS, SHOP_KEY, CONTEXT), KEY, CONTEXT) == ADDRESS
+def test_encrypted_address_decrypts_with_the_shop_key() -> None:
+    assert (
+        decrypt_delivery(encrypt_delivery(ADDRESS, SHOP_KEY, CONTEXT), KEY, CONTEXT)
+        == ADDRESS
+    )
 
 
-def test_nothing_of_the_address_can_be_seen() -> None:
-    envelope = seal(ADDRESS, SHOP_KEY, CONTEXT)
+def test_ciphertext_is_randomized_and_contains_no_plaintext() -> None:
+    envelope = encrypt_delivery(ADDRESS, SHOP_KEY, CONTEXT)
     for word in ADDRESS.split():
         assert word.encode() not in envelope
-    assert seal(ADDRESS, SHOP_KEY, CONTEXT) != envelope
+    assert encrypt_delivery(ADDRESS, SHOP_KEY, CONTEXT) != envelope
 
 
-def test_addresses_of_like_length_look_alike() -> None:
-    lengths = {len(seal("x" * n, SHOP_KEY, CONTEXT)) for n in range(1, 63)}
+def test_short_addresses_are_padded_to_the_same_ciphertext_length() -> None:
+    lengths = {len(encrypt_delivery("x" * n, SHOP_KEY, CONTEXT)) for n in range(1, 63)}
     assert lengths == {1 + 65 + 64 + 16}
 
 
-def test_the_longest_address_fits_an_order() -> None:
-    envelope = seal("x" * MAX_TEXT_BYTES, SHOP_KEY, CONTEXT)
+def test_longest_allowed_address_fits_the_delivery_size_limit() -> None:
+    envelope = encrypt_delivery("x" * MAX_TEXT_BYTES, SHOP_KEY, CONTEXT)
     assert len(envelope) <= MAX_DELIVERY_BYTES
-    assert unseal(envelope, KEY, CONTEXT) == "x" * MAX_TEXT_BYTES
+    assert decrypt_delivery(envelope, KEY, CONTEXT) == "x" * MAX_TEXT_BYTES
     for text in ("", "x" * (MAX_TEXT_BYTES + 1)):
-        with pytest.raises(DeliveryError, match="1 to"):
-            seal(text, SHOP_KEY, CONTEXT)
+        with pytest.raises(DeliveryEncryptionError, match="1 to"):
+            encrypt_delivery(text, SHOP_KEY, CONTEXT)
 
 
-def test_an_envelope_does_not_open_for_another_key_or_buyer() -> None:
-    envelope = seal(ADDRESS, SHOP_KEY, CONTEXT)
+def test_decryption_fails_with_another_key_or_buyer() -> None:
+    envelope = encrypt_delivery(ADDRESS, SHOP_KEY, CONTEXT)
     other = ec.derive_private_key(0x07E4, ec.SECP256R1())
-    with pytest.raises(DeliveryError, match="not sealed for"):
-        unseal(envelope, other, CONTEXT)
-    with pytest.raises(DeliveryError, match="not sealed for"):
-        unseal(envelope, KEY, b"shop" * 5 + b"mallory")
+    with pytest.raises(DeliveryEncryptionError, match="not sealed for"):
+        decrypt_delivery(envelope, other, CONTEXT)
+    with pytest.raises(DeliveryEncryptionError, match="not sealed for"):
+        decrypt_delivery(envelope, KEY, b"shop" * 5 + b"mallory")
 
 
-def test_a_changed_envelope_does_not_open() -> None:
-    envelope = bytearray(seal(ADDRESS, SHOP_KEY, CONTEXT))
+def test_tampered_ciphertext_fails_to_decrypt() -> None:
+    envelope = bytearray(encrypt_delivery(ADDRESS, SHOP_KEY, CONTEXT))
     envelope[-1] ^= 1
-    with pytest.raises(DeliveryError, match="not sealed for"):
-        unseal(bytes(envelope), KEY, CONTEXT)
+    with pytest.raises(DeliveryEncryptionError, match="not sealed for"):
+        decrypt_delivery(bytes(envelope), KEY, CONTEXT)
 
 
 @pytest.mark.parametrize("envelope", [b"", b"\x01", b"\x02" * 200, b"\x01" * 200])
-def test_what_is_no_envelope_is_refused(envelope: bytes) -> None:
-    with pytest.raises(DeliveryError):
-        unseal(envelope, KEY, CONTEXT)
+def test_malformed_ciphertext_raises_a_delivery_error(envelope: bytes) -> None:
+    with pytest.raises(DeliveryEncryptionError):
+        decrypt_delivery(envelope, KEY, CONTEXT)
 
 
-def test_sealing_needs_a_public_key() -> None:
-    with pytest.raises(DeliveryError, match="65 bytes"):
-        seal(ADDRESS, b"\x04" + bytes(64), CONTEXT)
+def test_encryption_rejects_an_invalid_public_key() -> None:
+    with pytest.raises(DeliveryEncryptionError, match="65 bytes"):
+        encrypt_delivery(ADDRESS, b"\x04" + bytes(64), CONTEXT)
 
 
-def test_an_envelope_sealed_long_ago_still_opens() -> None:
-    assert unseal(GOLDEN, KEY, CONTEXT) == ADDRESS
+def test_recorded_ciphertext_from_an_earlier_release_still_decrypts() -> None:
+    assert decrypt_delivery(GOLDEN, KEY, CONTEXT) == ADDRESS
 
 
-def test_a_pointer_names_a_place_and_a_digest() -> None:
-    envelope = seal(ADDRESS, SHOP_KEY, CONTEXT)
+def test_delivery_pointer_encodes_url_and_digest() -> None:
+    envelope = encrypt_delivery(ADDRESS, SHOP_KEY, CONTEXT)
     url = "https://candles.example/e/17"
     pointer = point_to(url, envelope)
     assert read_pointer(pointer) == (url, hashlib.sha256(envelope).digest())
-    with pytest.raises(DeliveryError, match="too long"):
+    with pytest.raises(DeliveryEncryptionError, match="too long"):
         point_to("https://" + "x" * 500, envelope)
-    with pytest.raises(DeliveryError, match="not a pointer"):
+    with pytest.raises(DeliveryEncryptionError, match="not a pointer"):
         read_pointer(envelope)

@@ -30,7 +30,7 @@ from hypothesis.stateful import (
 
 from chandlery.shop_contract.artifact import encode_call
 from chandlery.shop_contract.conformance import ContractAdapter, ModelAdapter, OrderView
-from chandlery.shop_contract.conformance.runner import take_opening
+from chandlery.shop_contract.conformance.runner import run_setup_steps
 from chandlery.shop_contract.rules import (
     Action,
     Design,
@@ -115,7 +115,7 @@ class ShopMachine(RuleBasedStateMachine):
         self.contract = ContractAdapter(self.chain)
         self.model = ModelAdapter(self.chain.now_s())
         self.rules = self.model.shop
-        take_opening(self.model)
+        run_setup_steps(self.model)
         self.forced = 0
         self.steps = 0
         self.known = Known()
@@ -331,12 +331,12 @@ class ShopMachine(RuleBasedStateMachine):
             if everything or owed != self.known.owed.get(name, 0):
                 assert self.contract.owed(name) == owed
             self.known.owed[name] = owed
-        owed_total = self.contract.view("owed_total")
+        owed_total = self.contract.call_view("owed_total")
         assert owed_total == sum(self.known.owed.values())
         balance = self.chain.evm.balance(self.chain.shop)
         assert escrowed + owed_total + self.forced == balance
         if everything:
-            assert self.contract.view("liabilities") == escrowed + owed_total
+            assert self.contract.call_view("liabilities") == escrowed + owed_total
 
     def _look_at_shelf(self, everything: bool) -> None:
         for design in (Design(*kind) for kind in KINDS):
@@ -375,7 +375,7 @@ class ShopMachine(RuleBasedStateMachine):
                 friend = encode_call("withdraw", self.chain.address("alice"))
                 assert self.chain.transact(name, friend).success
         assert self.chain.evm.balance(self.chain.shop) == 0
-        assert self.contract.view("liabilities") == 0
+        assert self.contract.call_view("liabilities") == 0
         assert self.chain.wealth() == PURSE * len(self.chain.funded)
 
 

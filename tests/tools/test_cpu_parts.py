@@ -26,7 +26,7 @@ class Caller:
         return 0
 
 
-def test_time_belongs_to_the_room_that_is_at_work() -> None:
+def test_cpu_sample_is_attributed_to_the_executing_job() -> None:
     signature = Caller()
     with pytest.raises(secp256k1.SignatureError):
         secp256k1.recover(bytes(32), signature)  # type: ignore[arg-type]
@@ -40,7 +40,7 @@ def reading(at_s: float, loop_s: float, evm_s: float) -> Reading:
     )  # type: ignore[arg-type]
 
 
-def test_what_idle_nodes_use_is_no_part_of_an_order() -> None:
+def test_idle_cpu_time_is_subtracted_from_the_cost_per_order() -> None:
     rested, before, after = reading(0, 1, 0), reading(10, 2, 0), reading(20, 5, 0.5)
     idle = cpu_per_unit(rested, before, 10)
     assert idle.threads == {"loop": pytest.approx(100_000)}
@@ -50,7 +50,7 @@ def test_what_idle_nodes_use_is_no_part_of_an_order() -> None:
     assert found.evm == pytest.approx(125_000)
 
 
-def test_what_is_left_stands_below_the_floor() -> None:
+def test_cpu_table_shows_the_overhead_above_the_required_minimum() -> None:
     parts = CpuBreakdown(
         {"loop": 800, "disk": 200}, {"driver": 3, OTHER_CATEGORY: 1}, 0
     )
@@ -62,14 +62,16 @@ def test_what_is_left_stands_below_the_floor() -> None:
     assert ["above", "the", "floor", "750", "(4.0", "times)"] in rows
 
 
-def test_an_order_needs_more_than_an_empty_block(tmp_path: Path) -> None:
+def test_order_block_requires_at_least_the_operations_of_an_empty_block(
+    tmp_path: Path,
+) -> None:
     empty, one = lower_bound(tmp_path, 0, orders=0), lower_bound(tmp_path, 0, orders=1)
     for less, more in zip(empty, one, strict=True):
         assert less.count <= more.count
     assert all(need.each_us > 0 for need in empty if need.what != "EVM and state")
 
 
-def test_the_nodes_of_another_python_run_beside_these(
+def test_cpu_comparison_runs_half_the_nodes_with_another_python(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cpu_parts, "WARM_BLOCKS", 1)
@@ -83,7 +85,7 @@ def test_the_nodes_of_another_python_run_beside_these(
     assert sorted(re.findall(r"(node\d)\n", started.read_text())) == ["node1", "node3"]
 
 
-def test_nodes_that_never_answer_are_ended(
+def test_nodes_that_fail_to_start_in_time_are_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cluster, "START_TIMEOUT_S", 0.1)
@@ -99,7 +101,7 @@ def test_nodes_that_never_answer_are_ended(
 
 
 @pytest.mark.parametrize("program", ["false", "no-such-python"])
-def test_a_python_without_chandlery_is_refused_at_once(program: str) -> None:
+def test_python_without_chandlery_is_rejected_with_exit_code_2(program: str) -> None:
     command = [sys.executable, "-m", "tools.cpu_parts", "--python", program]
     root = Path(cpu_parts.__file__).parents[1]
     ended = subprocess.run(command, cwd=root, capture_output=True, text=True)

@@ -7,7 +7,7 @@ from tools.distance_figures import SITES, scenario_text
 
 
 @pytest.mark.parametrize("delay_ms", [5, 150])
-def test_all_places_are_equally_far_from_each_other(delay_ms: float) -> None:
+def test_all_sites_have_the_same_round_trip_time_to_each_other(delay_ms: float) -> None:
     sites = parse_scenario(scenario_text(delay_ms, 30), "it").sites
     assert tuple(site.name for site in sites) == SITES
     for at, site in enumerate(sites):
@@ -16,5 +16,5 @@ def test_all_places_are_equally_far_from_each_other(delay_ms: float) -> None:
         assert list(site.round_trips_ms) == expected
 
 
-def test_without_distance_there_are_no_places() -> None:
+def test_zero_distance_scenario_has_no_sites() -> None:
     assert not parse_scenario(scenario_text(0, 30), "it").sites

@@ -9,7 +9,7 @@ from tools.engine_figures import PHASES, Progress, main
 NATIVE = "the native executor is not installed"
 
 
-def test_a_row_for_every_size_of_block_says_what_each_phase_took(capsys):
+def test_engine_benchmark_prints_phase_times_for_each_block_size(capsys):
     pytest.importorskip("chandlery_native", reason=NATIVE)
     pytest.importorskip("eth", reason="py-evm is not installed")
     sizes = ["--slots", "50", "--blocks", "1", "10"]
@@ -33,7 +33,7 @@ def test_a_row_for_every_size_of_block_says_what_each_phase_took(capsys):
         assert process > recover
 
 
-def test_memory_is_told_from_the_first_order_to_the_last(capsys):
+def test_memory_benchmark_reports_usage_from_first_to_last_order(capsys):
     pytest.importorskip("chandlery_native", reason=NATIVE)
     assert main(["--memory", "1500"]) == 0
     rows = [line.split() for line in capsys.readouterr().out.splitlines()[3:]]
@@ -42,13 +42,13 @@ def test_memory_is_told_from_the_first_order_to_the_last(capsys):
 
 
 @pytest.mark.parametrize("text", ["0", "-5", "many"])
-def test_what_is_no_number_of_orders_is_refused(capsys, text):
+def test_invalid_order_count_argument_is_rejected(capsys, text):
     with pytest.raises(SystemExit):
         main([f"--memory={text}"])
     assert f"{text!r} is not a number of orders" in capsys.readouterr().err
 
 
-def test_how_far_it_is_goes_to_stderr(capsys):
+def test_progress_is_printed_to_stderr(capsys):
     progress = Progress(2_000, every_s=0)
     progress.show(0)
     progress.show(500)

@@ -12,7 +12,7 @@ from chandlery.bench.results.history import RawTrial, read_trial
 from chandlery.bench.results.samples import NS_PER_S
 from chandlery.bench.running.session import run_loop
 from chandlery.bench.workload.reading import find_scenario, load_scenario
-from chandlery.bench.workload.scenario import KneeSearch
+from chandlery.bench.workload.scenario import SweepSettings
 from tools.overload import (
     HEADER,
     LoadResult,
@@ -28,7 +28,7 @@ USUAL = LoadResult("usual", 800, 1.0, 400, 150, 0.3, 0, (), (1.0, 0.5))
 SHORT = replace(load_scenarios("synthetic", 40, [2], 2)["1 times"], past_orders=0)
 
 
-def test_crowds_bring_more_orders_but_for_that_of_readers() -> None:
+def test_overload_scenarios_raise_the_order_rate_except_the_read_flood() -> None:
     planned = load_scenarios("validators-4", 100, [3, 1.5], 30).values()
     visits = [scenario.arrivals[0].sessions_per_s for scenario in planned]
     assert visits == [100, 150, 300, 300]
@@ -37,7 +37,7 @@ def test_crowds_bring_more_orders_but_for_that_of_readers() -> None:
     assert not any(scenario.faults for scenario in planned)
 
 
-def test_throughput_and_latency_are_printed_and_fail_nothing() -> None:
+def test_poor_throughput_and_latency_do_not_fail_the_run() -> None:
     row = replace(
         USUAL, delivered=0.5, orders_per_s=100, latency_ms_p50=9_000, block_gap_s=5.0
     )
@@ -54,7 +54,7 @@ def test_throughput_and_latency_are_printed_and_fail_nothing() -> None:
         (replace(USUAL, failed_checks=("money",)), "a check failed: money"),
     ],
 )
-def test_what_does_not_hold_is_named(row: LoadResult, words: str) -> None:
+def test_each_violated_overload_check_is_reported(row: LoadResult, words: str) -> None:
     (said,) = violations(row, USUAL)
     assert words in said
 
@@ -71,20 +71,22 @@ def raw(folder: Path) -> RawTrial:
     return read_trial(folder)
 
 
-def test_the_target_alone_is_put_into_the_cgroup(folder: Path, raw: RawTrial) -> None:
+def test_only_the_target_processes_are_moved_into_the_cgroup(
+    folder: Path, raw: RawTrial
+) -> None:
     moved = {int(pid) for pid in (folder / "cgroup.procs").read_text().split()}
     assert moved == {one["pid"] for one in raw.components[0]["components"]}
 
 
 @pytest.mark.parametrize(("within_ms", "found"), [(9_000, 80), (0.001, None)])
-def test_the_highest_rate_is_searched_in_the_cgroup(
+def test_maximum_throughput_search_runs_the_target_in_the_cgroup(
     tmp_path: Path, within_ms: float, found: float | None
 ) -> None:
     baseline = load_scenario(find_scenario("standard"))
     brief = replace(
         baseline,
         past_orders=0,
-        knee=KneeSearch(40, 80, 2, 1, 1, probes_max=2 if found else 1),
+        knee=SweepSettings(40, 80, 2, 1, 1, probes_max=2 if found else 1),
         think=replace(baseline.think, mean_ms=1, max_ms=2),
         objective=replace(
             baseline.objective, order_latency_ms=within_ms, order_quantile=0.5
@@ -95,7 +97,9 @@ def test_the_highest_rate_is_searched_in_the_cgroup(
     assert (tmp_path / "cgroup.procs").read_text()
 
 
-def test_an_accepted_order_is_missed_even_if_its_shopper_left(raw: RawTrial) -> None:
+def test_missing_accepted_order_counts_as_lost_even_if_its_client_left(
+    raw: RawTrial,
+) -> None:
     whole = summarize_trial("it", raw, SHORT)
     assert (whole.lost, whole.failed_checks, whole.block_gap_s) == (0, (), None)
     assert whole.peak_mib > 0
@@ -111,7 +115,7 @@ def test_an_accepted_order_is_missed_even_if_its_shopper_left(raw: RawTrial) -> 
     ("blocks_s", "block_gap_s"),
     [((0.5, 3.25, 4, 4.5), 0.75), ((3.25, 3.5), 1.5), ((4.75,), 1.75)],
 )
-def test_silence_counts_from_the_warm_up_to_the_end_of_the_load(
+def test_longest_block_gap_is_measured_between_warm_up_and_load_end(
     raw: RawTrial, blocks_s: tuple[float, ...], block_gap_s: float
 ) -> None:
     blocks = [{"final_ns": s * NS_PER_S, "transactions": 1} for s in blocks_s]
@@ -121,7 +125,7 @@ def test_silence_counts_from_the_warm_up_to_the_end_of_the_load(
     )
 
 
-def test_who_is_dropped_or_let_in_late_has_not_come(raw: RawTrial) -> None:
+def test_dropped_or_late_sessions_do_not_count_as_arrived(raw: RawTrial) -> None:
     load = raw.facts["load"]
     facts = {**raw.facts, "load": {**load, "dropped": load["sessions"]}}
     for late_ns, delivered in ((0, 0.5), (2 * NS_PER_S, 0)):

@@ -6,9 +6,9 @@ from typing import Annotated
 
 import pytest
 
-from chandlery.bench.workload.scenario import TABLES
+from chandlery.bench.workload.scenario import TOP_LEVEL_KEYS
 from chandlery.common.commands import Parser
-from chandlery.common.settings import OneOf, Within
+from chandlery.common.settings import NumberRange, OneOf
 from chandlery.node.chain.genesis import ConsensusConfig, make_genesis
 from chandlery.node.primitives.types import Address
 from tools.reference import cli
@@ -18,7 +18,7 @@ from tools.reference.markdown import field_table, table, undescribed
 
 @pytest.mark.lint
 @pytest.mark.parametrize("name", PAGES)
-def test_a_page_is_current_and_describes_everything(name, monkeypatch):
+def test_reference_page_is_up_to_date_and_fully_described(name, monkeypatch):
     monkeypatch.setenv("COLUMNS", "20")
     text = render(name)
     assert undescribed(text) == [], "add a help text or a docstring in the code"
@@ -46,7 +46,7 @@ def test_an_argument_without_help_or_with_only_a_default_is_reported():
 
 @dataclass
 class Example:
-    share: Annotated[float, Within(0.5, 1)] | None = None
+    share: Annotated[float, NumberRange(0.5, 1)] | None = None
     """A fraction."""
     kind: Annotated[str, OneOf("a", "b")] = "a"
 
@@ -58,7 +58,7 @@ def test_a_field_shows_its_limits_and_default_and_needs_a_docstring():
     assert missing.startswith('| `kind` | `"a"`, `"b"` | `"a"` |')
 
 
-def test_a_cell_cannot_break_its_table():
+def test_special_characters_in_table_cells_are_escaped():
     last = table(["Title"], [["a|b\n<c> `<d>`"]]).splitlines()[-1]
     assert last == r"| a\|b &lt;c> `<d>` |"
 
@@ -66,4 +66,6 @@ def test_a_cell_cannot_break_its_table():
 @pytest.mark.lint
 def test_the_scenario_page_has_every_top_level_key_and_table():
     page = (FOLDER / "scenario.md").read_text("utf-8")
-    assert set(TABLES) <= set(re.findall(r"^(?:\||###) `\[*(\w+)", page, re.MULTILINE))
+    assert set(TOP_LEVEL_KEYS) <= set(
+        re.findall(r"^(?:\||###) `\[*(\w+)", page, re.MULTILINE)
+    )

@@ -14,7 +14,7 @@ from tools import request_cpu
 from tools.request_cpu import BARE, RESPONSE, measure, send_requests
 
 
-def test_nodes_stand_beside_a_bare_server(
+def test_request_cpu_of_nodes_is_reported_relative_to_a_bare_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(request_cpu, "ROUNDS", 2)
@@ -27,7 +27,7 @@ def test_nodes_stand_beside_a_bare_server(
 
 
 @pytest.mark.parametrize("body", [b'{"error":{"code":-32005}}', b'{"res'])
-def test_a_refusal_or_half_an_answer_does_not_count(body: bytes) -> None:
+def test_error_or_truncated_response_aborts_the_measurement(body: bytes) -> None:
     client, server = socket.socketpair()
     with client, server:
         server.sendall(RESPONSE % (len(body), body))

@@ -7,7 +7,12 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.folder import MANIFEST, RunFolder, read_json, write_json
+from chandlery.bench.results.folder import (
+    MANIFEST_FILE,
+    RunFolder,
+    read_json,
+    write_json,
+)
 from tools import results
 from tools.results import ORIGIN, Runner, check_origin, git, locked, measure
 
@@ -53,7 +58,7 @@ class FakeRunner:
         run = RunFolder.create(words[4], words[2]).path if is_new else words[2]
         name = run.parent.name
         self.calls.append(name if is_new else f"resume {name}")
-        write_json(run / MANIFEST, {})
+        write_json(run / MANIFEST_FILE, {})
         outcome = (self.outcomes.get(name) or [""]).pop(0)
         if outcome != "crash":
             missing = "no such program" if outcome == "missing" else None
@@ -71,7 +76,7 @@ class FakeRunner:
         )
 
 
-def test_an_interrupted_run_continues_and_no_finished_one_is_repeated(root, work):
+def test_interrupted_measurement_resumes_without_repeating_finished_runs(root, work):
     run = FakeRunner(scaling=["interrupt"], world=["failed check"])
     with pytest.raises(KeyboardInterrupt):
         measure(root, work, run)
@@ -84,7 +89,7 @@ def test_an_interrupted_run_continues_and_no_finished_one_is_repeated(root, work
     assert run.calls == [*STEPS[:5], "resume scaling", "standard"]
 
 
-def test_a_crash_is_not_taken_for_the_end_of_a_run(root, work):
+def test_crashed_run_is_not_treated_as_finished(root, work):
     run = FakeRunner(world=["interrupt", "crash"])
     with pytest.raises(KeyboardInterrupt):
         measure(root, work, run)
@@ -110,14 +115,14 @@ def test_an_incomplete_run_is_resumed_once_and_then_kept(root, work, outcome):
 
 
 @pytest.mark.parametrize("name", ["node/main.py", "node/new.py"])
-def test_uncommitted_code_is_refused(root, work, name):
+def test_measurement_is_refused_with_uncommitted_code(root, work, name):
     (root / name).write_text("edited")
     with pytest.raises(BenchError, match=f"(?s)uncommitted.*{name}"):
         check_origin(root, work)
     assert not (work / ORIGIN).exists()
 
 
-def test_measurements_of_other_code_are_refused(root, work):
+def test_measurements_from_different_code_are_not_reused(root, work):
     check_origin(root, work)
     commit(root, "node/main.py")
     with pytest.raises(BenchError, match=r"node/main\.py has changed"):
@@ -125,7 +130,7 @@ def test_measurements_of_other_code_are_refused(root, work):
 
 
 @pytest.mark.parametrize(("part", "key"), [("machine", "cpu"), ("packages", "orjson")])
-def test_measurements_of_another_installation_are_refused(root, work, part, key):
+def test_measurements_from_another_installation_are_not_reused(root, work, part, key):
     check_origin(root, work)
     origin = read_json(work / ORIGIN)
     origin[part][key] = "another"
@@ -139,7 +144,9 @@ def test_two_measurements_cannot_run_at_the_same_time(work):
         pass
 
 
-def test_a_signal_reaches_the_measurement_and_ends_the_command(work, monkeypatch):
+def test_sigterm_is_forwarded_to_the_measurement_and_ends_the_command(
+    work, monkeypatch
+):
     (work / "stopping.py").write_text(
         "import os, pathlib, signal\n"
         "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])\n"

@@ -38,7 +38,7 @@ def samples(mb_a_million: float, series: int = 3, each: int = 60) -> list[Sample
     return found
 
 
-def test_a_leak_of_a_kilobyte_a_block_is_found() -> None:
+def test_memory_leak_of_one_kilobyte_per_block_is_detected() -> None:
     slopes = fit_slopes(samples(KILOBYTE_A_BLOCK))
     found = slopes["node1"]["memory"]
     assert found.value == pytest.approx(KILOBYTE_A_BLOCK, abs=3 * found.error)
@@ -46,7 +46,7 @@ def test_a_leak_of_a_kilobyte_a_block_is_found() -> None:
     assert sentence.startswith("node1: a million blocks add ")
 
 
-def test_a_node_that_keeps_nothing_has_no_leak_and_its_disk_grows_as_it_does() -> None:
+def test_steady_memory_reports_no_leak_and_the_true_disk_growth() -> None:
     slopes = fit_slopes(samples(0.0))
     assert leaks(slopes) == inconclusive(slopes) == []
     assert slopes["node1"]["disk"].value == pytest.approx(400)
@@ -54,18 +54,18 @@ def test_a_node_that_keeps_nothing_has_no_leak_and_its_disk_grows_as_it_does() -
     assert slopes["node1"]["files"].value == pytest.approx(0)
 
 
-def test_a_run_that_ends_while_caches_fill_does_not_say_that_memory_stays() -> None:
+def test_short_soak_run_is_reported_as_inconclusive() -> None:
     (sentence,) = inconclusive(fit_slopes(samples(KILOBYTE_A_BLOCK, each=30)))
     assert "give it more HOURS" in sentence
 
 
-def test_what_was_seen_once_proves_nothing() -> None:
+def test_single_sample_per_process_reports_no_leak() -> None:
     (first, *_) = samples(KILOBYTE_A_BLOCK)
     assert fit_slope([[(1, 2)]]).error == float("inf")
     assert leaks(fit_slopes([first, replace(first, pid=9, height=900)])) == []
 
 
-def test_what_a_node_gains_is_counted_from_the_first_tenth_on() -> None:
+def test_memory_growth_ignores_the_first_tenth_of_the_run() -> None:
     filling = [
         Sample("node1", 1, height, (70 + min(height, 1_000) / 20, 0, 0, 0))
         for height in range(0, 10_001, 100)

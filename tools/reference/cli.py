@@ -6,8 +6,8 @@ import re
 import tomllib
 from collections.abc import Iterator
 
-from chandlery.common.commands import Exit, Parser
-from chandlery.node.cli.main import GROUP, GROUPS
+from chandlery.common.commands import ExitCode, Parser
+from chandlery.node.cli.main import COMMAND_GROUPS, ENTRY_POINT_GROUP
 from tools.reference.markdown import codes, table
 from tools.reference.source import ROOT, UNDESCRIBED, descriptions
 
@@ -20,7 +20,9 @@ def parsers() -> dict[str, argparse.ArgumentParser]:
     """
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     found: dict[str, argparse.ArgumentParser] = {}
-    for name, configure in project["project"]["entry-points"][GROUP].items():
+    for name, configure in project["project"]["entry-points"][
+        ENTRY_POINT_GROUP
+    ].items():
         found[name] = Parser(prog=f"chandlery {name}")
         pkgutil.resolve_name(configure)(found[name])
     return found
@@ -34,7 +36,7 @@ def blocks() -> Iterator[str]:
         "one, and `chandlery --version` prints the version. Environment variables are "
         "in the [configuration reference](configuration.md)."
     )
-    groups = {name: title for title, names in GROUPS.items() for name in names}
+    groups = {name: title for title, names in COMMAND_GROUPS.items() for name in names}
     order = sorted(commands, key=list(groups).index)
     yield table(
         ("Command", "Group", "Purpose"),
@@ -48,8 +50,10 @@ def blocks() -> Iterator[str]:
         ),
     )
     yield "## Exit codes"
-    meanings = descriptions(Exit)
-    yield table(("Code", "Meaning"), ((str(c.value), meanings[c.name]) for c in Exit))
+    meanings = descriptions(ExitCode)
+    yield table(
+        ("Code", "Meaning"), ((str(c.value), meanings[c.name]) for c in ExitCode)
+    )
     for name in order:
         yield from command(commands[name], f"chandlery {name}", f"chandlery {name}")
 

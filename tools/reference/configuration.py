@@ -40,5 +40,8 @@ def blocks() -> Iterator[str]:
     yield "Besides one variable for each key of node.toml, chandlery reads these."
     yield table(
         ("Variable", "Description"),
-        ((f"`{config.PREFIX}{name}`", text) for name, text in config.VARIABLES.items()),
+        (
+            (f"`{config.ENV_PREFIX}{name}`", text)
+            for name, text in config.NON_SETTING_VARIABLES.items()
+        ),
     )

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
-from chandlery.central_baseline.web.openapi import document
+from chandlery.central_baseline.web.openapi import build_openapi_document
 from tools.reference.markdown import table
 
 INTRODUCTION = """\
@@ -16,7 +16,7 @@ def blocks() -> Iterator[str]:
     yield INTRODUCTION
     rows = (
         (f"`{method.upper()} {path}`", _body(operation), operation["summary"])
-        for path, methods in document()["paths"].items()
+        for path, methods in build_openapi_document()["paths"].items()
         for method, operation in methods.items()
     )
     yield table(("Route", "Body", "Description"), rows)

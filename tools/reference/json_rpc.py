@@ -12,7 +12,7 @@ from unittest.mock import sentinel
 
 from chandlery.node.app.admin_methods import private_methods
 from chandlery.node.config import RpcConfig
-from chandlery.node.devchain.cheats import PREFIXES
+from chandlery.node.devchain.cheats import METHOD_PREFIXES
 from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.gateway.gateway import Gateway
 from chandlery.node.rpc import errors
@@ -57,22 +57,22 @@ def blocks() -> Iterator[str]:
     namespaces = defaultdict[str, list[Method]](list)
     for method in asyncio.run(_methods()):
         prefix = method.names[0].split("_")[0] + "_"
-        namespaces[CHEATS if prefix in PREFIXES else prefix].append(method)
+        namespaces[CHEATS if prefix in METHOD_PREFIXES else prefix].append(method)
     cheats = namespaces.pop(CHEATS)
     for namespace in sorted(namespaces, key=lambda n: (n not in STANDARD, n)):
         yield f"## `{namespace}*`"
         yield from _section(namespaces[namespace], SERVERS)
     yield "## Cheat methods of the dev chain"
     yield (
-        f"A leading `*_` stands for any of {codes(PREFIXES)}. The result is null "
-        "unless a description names one."
+        f"A leading `*_` stands for any of {codes(METHOD_PREFIXES)}. The result is "
+        "null unless a description names one."
     )
     yield from _section(cheats, ())
     yield "## Error codes"
     yield details(docstring(errors))
     texts = descriptions(errors)
     names = [name for name in texts if type(getattr(errors, name)) is int]
-    # `LEGACY_LIST` is the only integer in `errors` that is not an error code.
+    # `MIN_LEGACY_FIRST_BYTE` is the only integer in `errors` that is not an error code.
     names.remove("LEGACY_LIST")
     rows = ((str(getattr(errors, name)), texts[name]) for name in names)
     yield table(("Code", "Meaning"), rows)
@@ -83,7 +83,7 @@ async def _methods() -> list[Method]:
     dev = await DevNode.open(DevSettings())
     try:
         common = _table_of(RpcService(dev.chain, RpcConfig()))
-        sockets = Subscriptions(dev.chain, sentinel.send, 0).table()
+        sockets = Subscriptions(dev.chain, sentinel.send, 0).method_table()
         node = {**common, **private_methods(dev.chain, sentinel.mesh)}
         servers = node, public_methods(node), _table_of(dev.rpc), common
     finally:
@@ -120,11 +120,12 @@ def _section(methods: list[Method], servers: Sequence[str]) -> Iterator[str]:
 
 def _abbreviated(names: list[str]) -> list[str]:
     """Shorten a method's list of aliases. If the method exists under every prefix in
-    `PREFIXES` (such as `anvil_`), those aliases are replaced by a single `*_name`.
+    `METHOD_PREFIXES` (such as `anvil_`), those aliases are replaced by a single
+    `*_user_name`.
     """
 
     def short(name: str) -> str:
         rest = name.partition("_")[2]
-        return f"*_{rest}" if all(p + rest in names for p in PREFIXES) else name
+        return f"*_{rest}" if all(p + rest in names for p in METHOD_PREFIXES) else name
 
     return list(dict.fromkeys(map(short, names)))

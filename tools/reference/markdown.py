@@ -7,7 +7,7 @@ from dataclasses import MISSING, fields
 from types import NoneType, UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
-from chandlery.common.settings import OneOf, Within
+from chandlery.common.settings import NumberRange, OneOf
 from tools.reference.source import UNDESCRIBED, descriptions
 
 TYPE_NAMES: dict[object, str] = {
@@ -60,9 +60,9 @@ def type_name(hint: Any) -> str:
         base, rule = arguments
         if isinstance(rule, OneOf):
             return ", ".join(map(value, rule))
-        if not isinstance(rule, Within):
+        if not isinstance(rule, NumberRange):
             return type_name(base)
-        is_open = rule.high in (Within().high, float("inf"))
+        is_open = rule.high in (NumberRange().high, float("inf"))
         high = "or more" if is_open else f"to {_number(rule.high)}"
         return f"{type_name(base)}, {_number(rule.low)} {high}"
     if origin is tuple:

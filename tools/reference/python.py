@@ -55,10 +55,32 @@ CLASSES: tuple[type, ...] = (
     simulated.SimulationFailed,
 )
 INTERNAL = {
-    *("ask_to_end", "bring_back", "decode_with", "default_sender", "end"),
-    *("explanation_of", "failed_since", "failure_of", "is_at", "is_for", "keep"),
-    *("made_by", "project", "repeat", "require_code", "reverted", "steps", "title"),
-    *("client", "emitters", "first_own_block", "is_sponsored", "run_call", "send"),
+    *("send_sigterm", "restore_state", "decode_with", "default_sender", "terminate"),
+    *(
+        "explain_transaction",
+        "first_failure_since",
+        "transaction_failure",
+        "is_in_state",
+        "matches",
+        "save_state",
+    ),
+    *(
+        "attach_receipts",
+        "project",
+        "replay_steps",
+        "require_code",
+        "to_reverted_error",
+        "steps",
+        "title",
+    ),
+    *(
+        "client",
+        "log_emitters",
+        "first_local_block",
+        "is_sponsored",
+        "run_call",
+        "send",
+    ),
     *("transact_with", "view_overrides", "batch"),
 }
 """Class members that the API reference omits, because only the pytest plugin uses them.

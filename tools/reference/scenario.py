@@ -14,25 +14,25 @@ from tools.reference.source import details, docstring
 TABLES: dict[str, type] = {
     "[phases]": scenario.Phases,
     "[[arrivals.points]]": scenario.RatePoint,
-    "[designs]": reading.Designs,
+    "[designs]": reading.ProductChoice,
     "[think]": scenario.ThinkTime,
     "[retry]": scenario.RetryRule,
     "[[session]]": scenario.SessionKind,
     "[[fault]]": scenario.Fault,
     "[objective]": scenario.Objective,
-    "[validity]": scenario.Validity,
-    "[trials]": scenario.Trials,
-    "[[load]]": scenario.Load,
-    "[knee]": scenario.KneeSearch,
+    "[validity]": scenario.ValidityLimits,
+    "[trials]": scenario.TrialSettings,
+    "[[load]]": scenario.LoadLevel,
+    "[knee]": scenario.SweepSettings,
     "[[site]]": Site,
-    "[[host]]": scenario.HostChoice,
-    "[[external]]": scenario.External,
+    "[[host]]": scenario.HostAssignment,
+    "[[external]]": scenario.ExternalChain,
 }
 DESCRIPTOR_PARTS: dict[str, type] = {
     "endpoints": descriptor.Endpoint,
     "components": descriptor.Component,
     "links": descriptor.Link,
-    "chain": descriptor.ChainFacts,
+    "chain": descriptor.ChainIdentity,
     "consensus": Consensus,
     "limits": Limits,
 }
@@ -42,7 +42,7 @@ def blocks() -> Iterator[str]:
     """Yield the Markdown blocks of the scenario reference."""
     yield "## Scenario files"
     yield details(docstring(settings))
-    shipped = sorted(settings.SHIPPED.glob("*.toml"))
+    shipped = sorted(settings.SHIPPED_SCENARIOS_DIR.glob("*.toml"))
     yield table(
         ("Shipped scenario", "Summary"),
         ((f"`{path.stem}`", read_toml(path)["summary"]) for path in shipped),
@@ -70,6 +70,6 @@ def _defaults(name: str) -> dict[str, Any]:
     """Return the default values of the keys in the scenario file's TOML table `name`,
     or of the top-level keys if `name` is "".
     """
-    sources = read_toml(settings.DEFAULTS), settings.PREFERRED
+    sources = read_toml(settings.DEFAULTS_PATH), settings.PREFERRED_DEFAULTS
     tables = (source.get(name) if name else source for source in sources)
     return {k: v for each in tables if isinstance(each, dict) for k, v in each.items()}

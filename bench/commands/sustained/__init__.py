@@ -16,8 +16,8 @@ should be near the network's maximum. The second uses FACTOR times that rate. Ea
 customer waits for a response before sending the next order, and retries refused orders.
 Retries count towards the rate. Throughput is measured from the end of the warm-up (the
 first fifth of the load) to the last attempt. The test passes if the second load keeps
-the fraction KEPT_MIN of the first load's throughput, every refusal gives a reason, and
-every accepted order becomes final.
+the fraction OVERLOAD_THROUGHPUT_MIN of the first load's throughput, every refusal gives
+a reason, and every accepted order becomes final.
 """
 
 import argparse
@@ -26,15 +26,15 @@ import json
 from eth_utils.address import is_hex_address
 
 from chandlery.bench.commands.sustained.overload import compare
-from chandlery.bench.commands.sustained.sending import Plan
-from chandlery.bench.commands.sustained.steady import measure
-from chandlery.bench.errors import BenchError, Exit, shown
+from chandlery.bench.commands.sustained.sending import MeasurementPlan
+from chandlery.bench.commands.sustained.steady import measure_constant_rate
+from chandlery.bench.errors import BenchError, ExitCode, format_redacted_value
 from chandlery.bench.running.session import run_loop
 
 
 def run(arguments: argparse.Namespace) -> int:
     """Run the command and print its results. Return 1 if the --overload test fails."""
-    plan = Plan(
+    plan = MeasurementPlan(
         arguments.directory,
         shop_address(arguments.shop),
         arguments.rate,
@@ -43,18 +43,18 @@ def run(arguments: argparse.Namespace) -> int:
         arguments.profile,
     )
     if arguments.overload is None:
-        print(json.dumps(run_loop(measure(plan)), indent=1))
-        return Exit.OK
-    found = run_loop(compare(plan, arguments.overload))
-    print(json.dumps(found, indent=1))
-    return Exit.OK if found["holds"] else Exit.CHECK_FAILED
+        print(json.dumps(run_loop(measure_constant_rate(plan)), indent=1))
+        return ExitCode.OK
+    results = run_loop(compare(plan, arguments.overload))
+    print(json.dumps(results, indent=1))
+    return ExitCode.OK if results["holds"] else ExitCode.CHECK_FAILED
 
 
 def shop_address(text: str) -> str:
     """Validate the value of --shop and return it with a 0x prefix."""
     if not is_hex_address(text.strip()):
         raise BenchError(
-            f"--shop: an address is needed (0x and 40 hex digits), not {shown(text)}; "
-            "`chandlery shop deploy` prints it"
+            "--shop: an address is needed (0x and 40 hex digits), not "
+            f"{format_redacted_value(text)}; `chandlery shop deploy` prints it"
         )
     return "0x" + text.strip()[-40:]

@@ -8,33 +8,39 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from chandlery.bench.clients.http import RequestFailed
-from chandlery.bench.clients.nodes import SEND, Nodes, RpcRefusal
+from chandlery.bench.clients.nodes import SEND_METHOD, NodeClient, RpcRefusal
 from chandlery.bench.clients.transactions import nonces_of, read_fees, read_funders
-from chandlery.bench.clients.wallets import TRANSFER_GAS, Account, Call, Fees, Signed
+from chandlery.bench.clients.wallets import (
+    TRANSFER_GAS,
+    Account,
+    Fees,
+    SignedTransaction,
+    TransactionCall,
+)
 from chandlery.bench.commands.sustained.sending import (
     FINAL_TIMEOUT_S,
-    Plan,
+    MeasurementPlan,
     Progress,
-    Target,
-    followed,
+    RunningNetwork,
+    connect_network,
     latency_figures,
-    opened,
-    price_at,
+    order_batch,
+    read_candle_price,
     refusal_kind,
-    request_of,
     run_load,
     sign_order,
+    tracking_receipts,
 )
 from chandlery.bench.errors import BenchError
 
 CUSTOMERS_MAX = 1_000
 PURSE_WEI = 10**20
-KEPT_MIN = 0.8
-WARM_UP = 0.2
+OVERLOAD_THROUGHPUT_MIN = 0.8
+WARMUP_SHARE = 0.2
 # Number of extra orders to sign in advance, enough to fill the nodes' transaction
 # pools.
-HELD_IN_POOL = 25_000
-PAID_POLL_S = 0.2
+POOL_CAPACITY = 25_000
+FUNDING_POLL_S = 0.2
 DUPLICATE_REFUSALS = ("already known", "nonce too low")
 
 
@@ -44,9 +50,9 @@ class Customer:
 
     account: Account
     nonce: int = 0
-    orders: deque[Signed] = field(default_factory=deque)
+    orders: deque[SignedTransaction] = field(default_factory=deque)
 
-    def sign(self, terms: "Terms") -> None:
+    def sign_next_order(self, terms: "Terms") -> None:
         """Sign one more order."""
         order = sign_order(
             self.account, terms.fees, self.nonce, terms.shop, terms.price
@@ -86,65 +92,69 @@ class Load:
     def final_per_s(self) -> float:
         """The orders per second that became final after the warm-up."""
         final, last = self.progress.final, self.ended
-        first = self.begun + WARM_UP * (last - self.begun)
+        first = self.begun + WARMUP_SHARE * (last - self.begun)
         count = sum(first <= final[h] <= last for h in self.accepted if h in final)
         return count / (last - first)
 
 
-async def compare(plan: Plan, factor: float) -> dict[str, Any]:
+async def compare(plan: MeasurementPlan, factor: float) -> dict[str, Any]:
     """Run the planned rate and then `factor` times that rate. Return the results as
     JSON data. Raises BenchError.
     """
     if factor <= 1:
         raise BenchError("an overload is more than 1 times the rate")
-    async with opened(plan) as target:
-        crowd = await Crowd.gather(plan, target.nodes)
+    async with connect_network(plan) as target:
+        customer_pool = await CustomerPool.create_customers(plan, target.nodes)
         progress = Progress()
         best, over = (Load(plan.rate * by, progress) for by in (1, factor))
-        async with followed(target.nodes, progress):
+        async with tracking_receipts(target.nodes, progress):
             for load in (best, over):
-                await _run(plan, target, crowd, load)
+                await _run_phase(plan, target, customer_pool, load)
     return verdict(best, over)
 
 
 def verdict(best: Load, over: Load) -> dict[str, Any]:
     """Return the overload test's results for both loads, and whether it passed."""
-    kept = over.final_per_s / best.final_per_s if best.final_per_s else 0.0
-    lost = sum(len(_lost(load)) for load in (best, over))
+    retained_share = over.final_per_s / best.final_per_s if best.final_per_s else 0.0
+    lost = sum(len(_lost_orders(load)) for load in (best, over))
     return {
-        "best": _figures_of(best),
-        "overload": _figures_of(over),
-        "kept": round(kept, 3),
+        "best": _summarize_phase(best),
+        "overload": _summarize_phase(over),
+        "kept": round(retained_share, 3),
         "accepted_but_not_final": lost,
         "reverted": best.progress.reverted,
-        "holds": kept >= KEPT_MIN and lost == 0 and "" not in over.refused,
+        "holds": retained_share >= OVERLOAD_THROUGHPUT_MIN
+        and lost == 0
+        and "" not in over.refused,
     }
 
 
-class Crowd:
+class CustomerPool:
     """Customers, grouped by the node that each of them uses."""
 
     def __init__(self, customers: list[Customer], nodes: int) -> None:
         self.customers = customers
-        self.free: list[deque[Customer]] = [deque() for _ in range(nodes)]
+        self.idle_customers: list[deque[Customer]] = [deque() for _ in range(nodes)]
         for number, customer in enumerate(customers):
-            self.free[number % nodes].append(customer)
+            self.idle_customers[number % nodes].append(customer)
 
     @classmethod
-    async def gather(cls, plan: Plan, nodes: Nodes) -> "Crowd":
+    async def create_customers(
+        cls, plan: MeasurementPlan, nodes: NodeClient
+    ) -> "CustomerPool":
         """Create and fund the customers. Raises BenchError."""
         funders = read_funders(plan.directory / "accounts.json")[1:]
         fees = await read_fees(nodes)
         count = max(len(nodes.urls), min(CUSTOMERS_MAX, int(plan.rate)))
         seed = secrets.token_hex(16)
-        accounts = [Account.derived(seed, number) for number in range(count)]
+        accounts = [Account.from_seed(seed, number) for number in range(count)]
         nonces = await nonces_of(nodes, funders)
         calls = []
         for number, account in enumerate(accounts):
             at = number % len(funders)
-            call = Call(account.address_bytes, PURSE_WEI, b"", TRANSFER_GAS)
+            call = TransactionCall(account.address_bytes, PURSE_WEI, b"", TRANSFER_GAS)
             signed = funders[at].sign(fees, nonces[at], call)
-            calls.append((SEND, (signed.raw,)))
+            calls.append((SEND_METHOD, (signed.raw,)))
             nonces[at] += 1
         for answer in await nodes.batch(0, calls):
             if isinstance(answer, RpcRefusal):
@@ -152,15 +162,15 @@ class Crowd:
         await _wait_until_funded(nodes, accounts)
         return cls([Customer(account) for account in accounts], len(nodes.urls))
 
-    def sign(self, terms: Terms, count: int) -> None:
+    def presign_orders(self, terms: Terms, count: int) -> None:
         """Sign orders until the customers have at least `count`, evenly distributed."""
         each = -(-count // len(self.customers))
         for customer in self.customers:
             while len(customer.orders) < each:
-                customer.sign(terms)
+                customer.sign_next_order(terms)
 
 
-async def _wait_until_funded(nodes: Nodes, accounts: list[Account]) -> None:
+async def _wait_until_funded(nodes: NodeClient, accounts: list[Account]) -> None:
     calls = [("eth_getBalance", (account.address, "latest")) for account in accounts]
     end = time.monotonic() + FINAL_TIMEOUT_S
     for at in range(len(nodes.urls)):
@@ -169,17 +179,22 @@ async def _wait_until_funded(nodes: Nodes, accounts: list[Account]) -> None:
                 raise BenchError(
                     "the customers' money does not arrive: is there a quorum?"
                 )
-            await asyncio.sleep(PAID_POLL_S)
+            await asyncio.sleep(FUNDING_POLL_S)
 
 
-async def _run(plan: Plan, target: Target, crowd: Crowd, load: Load) -> None:
+async def _run_phase(
+    plan: MeasurementPlan,
+    target: RunningNetwork,
+    customer_pool: CustomerPool,
+    load: Load,
+) -> None:
     """Offer orders at one rate, then wait until every accepted order is final."""
     nodes, attempts = target.nodes, load.rate * plan.seconds
-    expected = plan.rate * plan.seconds * 1.5 + HELD_IN_POOL
-    price = await price_at(nodes, plan.shop)
+    expected = plan.rate * plan.seconds * 1.5 + POOL_CAPACITY
+    price = await read_candle_price(nodes, plan.shop)
     terms = Terms(await read_fees(nodes), plan.shop, price)
-    crowd.sign(terms, int(min(attempts, expected)))
-    sender = CustomerSender(nodes, crowd, terms, load, plan.batch)
+    customer_pool.presign_orders(terms, int(min(attempts, expected)))
+    sender = CustomerSender(nodes, customer_pool, terms, load, plan.batch)
     load.begun, load.ended, load.cpu_s = await run_load(plan, target, load.rate, sender)
 
 
@@ -187,49 +202,51 @@ async def _run(plan: Plan, target: Target, crowd: Crowd, load: Load) -> None:
 class CustomerSender:
     """Sends the next order of each customer who is not waiting for a response."""
 
-    nodes: Nodes
-    crowd: Crowd
+    nodes: NodeClient
+    crowd: CustomerPool
     terms: Terms
     load: Load
     batch: int
 
     async def send(self, node: int, planned: float) -> None:
         """Send one order each for up to `batch` of the node's customers."""
-        free = self.crowd.free[node]
+        free = self.crowd.idle_customers[node]
         customers = [free.popleft() for _ in range(min(self.batch, len(free)))]
         for customer in customers:
             if not customer.orders:  # the pre-signed orders have run out
-                customer.sign(self.terms)
+                customer.sign_next_order(self.terms)
         if customers:
             await _attempt(self.nodes, node, customers, self.load, planned)
             free.extend(customers)
 
     def is_settled(self) -> bool:
         """Return whether every accepted order is final."""
-        return not _lost(self.load)
+        return not _lost_orders(self.load)
 
 
 async def _attempt(
-    nodes: Nodes, node: int, some: list[Customer], load: Load, planned: float
+    nodes: NodeClient, node: int, customers: list[Customer], load: Load, planned: float
 ) -> None:
     """Send the next order of each customer."""
-    load.attempts += len(some)
-    calls = request_of(customer.orders[0] for customer in some)
-    for order in (customer.orders[0] for customer in some):
+    load.attempts += len(customers)
+    calls = order_batch(customer.orders[0] for customer in customers)
+    for order in (customer.orders[0] for customer in customers):
         load.progress.sent.setdefault(order.digest, planned)
     try:
         answers = await nodes.batch(node, calls)
     # The orders stay in their customers' queues and will be resent.
     except RequestFailed as error:
-        load.unanswered[str(error)] += len(some)
+        load.unanswered[str(error)] += len(customers)
         answers = []
     except RpcRefusal as refusal:
-        answers = [refusal] * len(some)
-    for customer, answer in zip(some, answers, strict=False):
-        _note(load, customer, answer, planned)
+        answers = [refusal] * len(customers)
+    for customer, answer in zip(customers, answers, strict=False):
+        _record_response(load, customer, answer, planned)
 
 
-def _note(load: Load, customer: Customer, answer: Any, planned: float) -> None:
+def _record_response(
+    load: Load, customer: Customer, answer: Any, planned: float
+) -> None:
     reason = str(answer) if isinstance(answer, RpcRefusal) else None
     if reason is None or reason.startswith(DUPLICATE_REFUSALS):
         load.accepted.setdefault(customer.orders.popleft().digest, planned)
@@ -237,12 +254,12 @@ def _note(load: Load, customer: Customer, answer: Any, planned: float) -> None:
         load.refused[refusal_kind(reason)] += 1
 
 
-def _lost(load: Load) -> list[str]:
+def _lost_orders(load: Load) -> list[str]:
     """Return the orders that a node accepted but that no block contains."""
     return [digest for digest in load.accepted if digest not in load.progress.final]
 
 
-def _figures_of(load: Load) -> dict[str, Any]:
+def _summarize_phase(load: Load) -> dict[str, Any]:
     final = load.progress.final
     waits = [final[h] - load.accepted[h] for h in load.accepted if h in final]
     if not waits:
@@ -256,6 +273,6 @@ def _figures_of(load: Load) -> dict[str, Any]:
         "unanswered": dict(load.unanswered),
         "final_per_s": round(load.final_per_s, 1),
         **latency_figures(waits),
-        "accepted_but_not_final": len(_lost(load)),
+        "accepted_but_not_final": len(_lost_orders(load)),
         "cpu_cores": round(load.cpu_s / wall_s, 2),
     }

@@ -10,14 +10,14 @@ from typing import Any
 
 from chandlery.common.ethereum.secp256k1 import recover, sign
 
-RECOVERIES = 2_000
+ECRECOVER_SAMPLES = 2_000
 PROC = Path("/proc")
-TICK_S = 0.01  # the unit of CPU times in /proc's `stat` (always 100 Hz)
+CLOCK_TICK_S = 0.01  # the unit of CPU times in /proc's `stat` (always 100 Hz)
 MAIN_THREAD = "loop"
 
 
 @dataclass(frozen=True, slots=True)
-class Spent:
+class ThreadUsage:
     """The CPU time and page faults of a thread since it started."""
 
     cpu_s: float = 0.0
@@ -25,23 +25,23 @@ class Spent:
     faults: int = 0
     """The number of minor page faults."""
 
-    def __add__(self, other: "Spent") -> "Spent":
-        return Spent(
+    def __add__(self, other: "ThreadUsage") -> "ThreadUsage":
+        return ThreadUsage(
             self.cpu_s + other.cpu_s,
             self.kernel_s + other.kernel_s,
             self.faults + other.faults,
         )
 
-    def __sub__(self, other: "Spent") -> "Spent":
-        return self + Spent(-other.cpu_s, -other.kernel_s, -other.faults)
+    def __sub__(self, other: "ThreadUsage") -> "ThreadUsage":
+        return self + ThreadUsage(-other.cpu_s, -other.kernel_s, -other.faults)
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class CounterSnapshot:
     """A snapshot of the network's resource counters and base fee."""
 
     sample: Mapping[str, Any]
-    threads: Mapping[str, Mapping[str, Spent]] = field(default_factory=dict)
+    threads: Mapping[str, Mapping[str, ThreadUsage]] = field(default_factory=dict)
     """The resource use of each thread, by component."""
     phases_s: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
     """CPU seconds in each phase of transaction execution, by component."""
@@ -49,9 +49,9 @@ class Reading:
     """The base fee of the latest block, in wei."""
 
 
-def threads_of(pid: int, proc: Path = PROC) -> dict[str, Spent]:
+def thread_usage(pid: int, proc: Path = PROC) -> dict[str, ThreadUsage]:
     """Return the resource use of a process's threads, summed by thread name."""
-    found: dict[str, Spent] = {}
+    usage_by_name: dict[str, ThreadUsage] = {}
     for folder in (proc / str(pid) / "task").iterdir():
         try:
             name = (folder / "comm").read_text().strip()
@@ -64,19 +64,23 @@ def threads_of(pid: int, proc: Path = PROC) -> dict[str, Spent]:
         # The thread name is in parentheses and may contain spaces, so split only the
         # text after the last ")".
         fields = stat[stat.rindex(")") + 2 :].split()
-        spent = Spent(cpu_ns / 1e9, int(fields[12]) * TICK_S, int(fields[7]))
-        found[name] = found.get(name, Spent()) + spent
-    return found
+        spent = ThreadUsage(
+            cpu_ns / 1e9, int(fields[12]) * CLOCK_TICK_S, int(fields[7])
+        )
+        usage_by_name[name] = usage_by_name.get(name, ThreadUsage()) + spent
+    return usage_by_name
 
 
-def profile_of(before: Reading, after: Reading, orders: int) -> dict[str, Any]:
+def per_order_profile(
+    before: CounterSnapshot, after: CounterSnapshot, orders: int
+) -> dict[str, Any]:
     """Return each component's resource use per order, by thread and by execution phase.
     Components that restarted between the two readings are omitted.
     """
     threads = {}
     for name, now in after.threads.items():
-        was = before.threads.get(name, {})
-        spent = {at: now[at] - was.get(at, Spent()) for at in now}
+        previous = before.threads.get(name, {})
+        spent = {at: now[at] - previous.get(at, ThreadUsage()) for at in now}
         if all(one.cpu_s >= 0 for one in spent.values()):
             threads[name] = _rows(spent, orders)
     phases = {
@@ -92,7 +96,7 @@ def profile_of(before: Reading, after: Reading, orders: int) -> dict[str, Any]:
     return {"threads_per_order": threads, "phases_us_per_order": phases}
 
 
-def _rows(spent: Mapping[str, Spent], orders: int) -> dict[str, dict[str, float]]:
+def _rows(spent: Mapping[str, ThreadUsage], orders: int) -> dict[str, dict[str, float]]:
     rows = {
         name: {
             "us": round(1e6 * one.cpu_s / orders, 1),
@@ -104,7 +108,7 @@ def _rows(spent: Mapping[str, Spent], orders: int) -> dict[str, dict[str, float]
     return dict(sorted(rows.items(), key=lambda row: -row[1]["us"]))
 
 
-def recovery_us() -> float:
+def measure_ecrecover_us() -> float:
     """Measure the median CPU microseconds of one `ecrecover` on the calling thread.
 
     Absolute CPU times depend on the machine and its load. Expressing them as multiples
@@ -115,9 +119,9 @@ def recovery_us() -> float:
     messages = [hashlib.sha256(bytes([at])).digest() for at in range(100)]
     signed = [(m, sign(m, secret)) for m in messages]
     spent = []
-    for _ in range(RECOVERIES // len(signed)):
-        began = time.thread_time_ns()
+    for _ in range(ECRECOVER_SAMPLES // len(signed)):
+        start_ns = time.thread_time_ns()
         for message, signature in signed:
             recover(message, signature)
-        spent.append((time.thread_time_ns() - began) / 1_000 / len(signed))
+        spent.append((time.thread_time_ns() - start_ns) / 1_000 / len(signed))
     return statistics.median(spent)

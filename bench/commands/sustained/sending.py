@@ -17,20 +17,30 @@ from typing import Any, NamedTuple, Protocol
 
 from eth_abi.exceptions import DecodingError
 
-from chandlery.bench.analysis.cost import used
+from chandlery.bench.analysis.cost import usage_between
 from chandlery.bench.analysis.statistics import rank_quantile_ms
-from chandlery.bench.clients.control import Control, sample
-from chandlery.bench.clients.nodes import SEND, Batch, Nodes, RpcRefusal
-from chandlery.bench.clients.wallets import Account, Call, Fees, Signed
-from chandlery.bench.commands.sustained.resources import Reading, threads_of
+from chandlery.bench.clients.control import Control, sample_resources
+from chandlery.bench.clients.nodes import (
+    SEND_METHOD,
+    NodeClient,
+    PreparedBatch,
+    RpcRefusal,
+)
+from chandlery.bench.clients.wallets import (
+    Account,
+    Fees,
+    SignedTransaction,
+    TransactionCall,
+)
+from chandlery.bench.commands.sustained.resources import CounterSnapshot, thread_usage
 from chandlery.bench.errors import BenchError
-from chandlery.bench.load.generator import short_collections
+from chandlery.bench.load.generator import short_gc_pauses
 from chandlery.bench.load.pacing import send_paced
-from chandlery.common.showing import shown_error
+from chandlery.common.showing import format_redacted_error
 from chandlery.shop_contract.artifact import decode_result, encode_call
 
 ORDER_GAS = 300_000
-ENVELOPE = bytes([1]) * 192
+DUMMY_ADDRESS_ENVELOPE = bytes([1]) * 192
 POLL_S = 0.02
 FINAL_TIMEOUT_S = 120.0
 # A node's default limit on the number of calls in one JSON-RPC batch.
@@ -38,7 +48,7 @@ REQUEST_ORDERS_MAX = 1_000
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class MeasurementPlan:
     """The parameters of the measurement."""
 
     directory: Path
@@ -59,13 +69,13 @@ class Progress:
     refused: list[str] = field(default_factory=list)
     reverted: int = 0
     blocks: int = 0
-    accepted: list[Signed] = field(default_factory=list)
+    accepted: list[SignedTransaction] = field(default_factory=list)
     gaps: dict[str, int] = field(default_factory=dict)
     """The lowest permanently refused nonce of each sender."""
-    put_off: dict[str, str] = field(default_factory=dict)
+    deferred: dict[str, str] = field(default_factory=dict)
     """For each order that a node temporarily refused, the first reason given."""
 
-    def note(self, order: Signed, answer: Any) -> None:
+    def record_response(self, order: SignedTransaction, answer: Any) -> None:
         """Record a node's final response to an order."""
         if isinstance(answer, RpcRefusal):
             self.refused.append(str(answer))
@@ -75,7 +85,7 @@ class Progress:
             self.accepted.append(order)
 
     @property
-    def behind_a_refusal(self) -> int:
+    def blocked_by_nonce_gap(self) -> int:
         """The number of accepted orders that can never execute, because an earlier
         nonce of their sender was permanently refused.
         """
@@ -86,60 +96,61 @@ class Progress:
         )
 
     @property
-    def not_final(self) -> int:
+    def pending_count(self) -> int:
         """The number of orders that were neither refused nor included in a block."""
         return len(self.sent) - len(self.final) - len(self.refused)
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class RunningNetwork:
     """A running network. `names` holds the component name of each node."""
 
-    nodes: Nodes
+    nodes: NodeClient
     control: Control
     names: tuple[str, ...]
 
-    async def read(self, has_profile: bool) -> Reading:
+    async def read_counters(self, has_profile: bool) -> CounterSnapshot:
         """Read the network's resource counters and base fee. Raises BenchError."""
-        found = await sample(self.control)
-        newest = await self.nodes.anywhere("eth_getBlockByNumber", "latest", False)
+        resources = await sample_resources(self.control)
+        newest = await self.nodes.call_any_node("eth_getBlockByNumber", "latest", False)
         base_fee = int(newest["baseFeePerGas"], 16)
         if not has_profile:
-            return Reading(found, base_fee=base_fee)
-        rows = found["components"]
-        threads = {row["name"]: threads_of(row["pid"]) for row in rows if row["pid"]}
+            return CounterSnapshot(resources, base_fee=base_fee)
+        rows = resources["components"]
+        threads = {row["name"]: thread_usage(row["pid"]) for row in rows if row["pid"]}
         phases_s = {}
         for at, name in enumerate(self.names):
             status = await self.nodes.call(at, "qbft_status")
             phases_s[name] = dict(status.get("executor_cpu_s", {}))
-        return Reading(found, threads, phases_s, base_fee)
+        return CounterSnapshot(resources, threads, phases_s, base_fee)
 
 
 @asynccontextmanager
-async def opened(plan: Plan) -> AsyncIterator[Target]:
+async def connect_network(plan: MeasurementPlan) -> AsyncIterator[RunningNetwork]:
     """Connect to the network that runs in `plan.directory`. Raises BenchError."""
     try:
         descriptor = json.loads((plan.directory / "descriptor.json").read_text())
         endpoints, socket = descriptor["endpoints"], str(descriptor["control"])
     except (OSError, ValueError, KeyError) as error:
         raise BenchError(
-            f"{plan.directory} is not a running network ({shown_error(error)}): start "
+            f"{plan.directory} is not a running network "
+            f"({format_redacted_error(error)}): start "
             f"one with `chandlery network up {quote(str(plan.directory))}`"
         ) from None
-    nodes, control = Nodes([row["url"] for row in endpoints]), Control(socket)
+    nodes, control = NodeClient([row["url"] for row in endpoints]), Control(socket)
     names = tuple(row["component"] for row in endpoints)
     await nodes.open()
     try:
-        yield Target(nodes, control, names)
+        yield RunningNetwork(nodes, control, names)
     finally:
         await nodes.close()
         await control.close()
 
 
-async def paced(
-    plan: Plan,
+async def send_at_rate(
+    plan: MeasurementPlan,
     rate: float,
-    nodes: Nodes,
+    nodes: NodeClient,
     send: Callable[[int, float], Coroutine[Any, Any, None]],
 ) -> float:
     """Call `send(node, planned_time)` for each batch of orders at the batch's scheduled
@@ -177,27 +188,29 @@ class SendingPeriod(NamedTuple):
 
 
 async def run_load(
-    plan: Plan, target: Target, rate: float, sender: Sender
+    plan: MeasurementPlan, target: RunningNetwork, rate: float, sender: Sender
 ) -> SendingPeriod:
     """Offer `rate` orders per second, and wait for them to become final. Call this
-    within `followed`, which records the receipts.
+    within `tracking_receipts`, which records the receipts.
     """
-    before = await sample(target.control)
+    before = await sample_resources(target.control)
     start_s = time.monotonic()
-    end_s = await paced(plan, rate, target.nodes, sender.send)
-    usage = used(before, await sample(target.control))
-    await settled(sender.is_settled, FINAL_TIMEOUT_S)
+    end_s = await send_at_rate(plan, rate, target.nodes, sender.send)
+    usage = usage_between(before, await sample_resources(target.control))
+    await wait_until_settled(sender.is_settled, FINAL_TIMEOUT_S)
     return SendingPeriod(start_s, end_s, sum(one.cpu_s for one in usage.values()))
 
 
 @asynccontextmanager
-async def followed(nodes: Nodes, progress: Progress) -> AsyncIterator[None]:
+async def tracking_receipts(
+    nodes: NodeClient, progress: Progress
+) -> AsyncIterator[None]:
     """Record the receipts of new blocks in `progress` during the `with` block."""
     # Read the starting height now, before the caller sends any order.
-    height = int(await nodes.anywhere("eth_blockNumber"), 16)
+    height = int(await nodes.call_any_node("eth_blockNumber"), 16)
     watcher = asyncio.create_task(_follow(nodes, progress, height))
     try:
-        with short_collections():
+        with short_gc_pauses():
             yield
     finally:
         watcher.cancel()
@@ -205,25 +218,25 @@ async def followed(nodes: Nodes, progress: Progress) -> AsyncIterator[None]:
             await watcher
 
 
-async def _follow(nodes: Nodes, progress: Progress, height: int) -> None:
+async def _follow(nodes: NodeClient, progress: Progress, height: int) -> None:
     while True:
-        newest = int(await nodes.anywhere("eth_blockNumber"), 16)
+        newest = int(await nodes.call_any_node("eth_blockNumber"), 16)
         if newest <= height:  # a lagging node may report a lower height
             await asyncio.sleep(POLL_S)
         for number in range(height + 1, newest + 1):
-            seen = time.monotonic()
-            receipts = await nodes.anywhere("eth_getBlockReceipts", hex(number))
+            seen_at_s = time.monotonic()
+            receipts = await nodes.call_any_node("eth_getBlockReceipts", hex(number))
             if receipts is None:
                 break
             height = number
             progress.blocks += 1
             for receipt in receipts:
                 if receipt["transactionHash"] in progress.sent:
-                    progress.final[receipt["transactionHash"]] = seen
+                    progress.final[receipt["transactionHash"]] = seen_at_s
                     progress.reverted += receipt["status"] != "0x1"
 
 
-async def settled(is_settled: Callable[[], bool], within_s: float) -> None:
+async def wait_until_settled(is_settled: Callable[[], bool], within_s: float) -> None:
     """Wait until `is_settled()` is true, for at most `within_s` seconds. A timeout
     raises no error, because unfinished orders are reported in the results.
     """
@@ -244,10 +257,10 @@ def latency_figures(latencies_s: Iterable[float]) -> dict[str, float]:
     }
 
 
-async def price_at(nodes: Nodes, shop: str) -> int:
+async def read_candle_price(nodes: NodeClient, shop: str) -> int:
     """Return the price of the first candle in wei, or raise BenchError."""
     view = {"to": shop, "data": "0x" + encode_call("sku", 0, 0, 0).hex()}
-    answer = await nodes.anywhere("eth_call", view, "latest")
+    answer = await nodes.call_any_node("eth_call", view, "latest")
     try:
         return int(decode_result("sku", bytes.fromhex(answer[2:]))["price"])
     except (DecodingError, ValueError, KeyError, TypeError):
@@ -258,18 +271,20 @@ async def price_at(nodes: Nodes, shop: str) -> int:
 
 def sign_order(
     account: Account, fees: Fees, nonce: int, shop: str, price: int
-) -> Signed:
+) -> SignedTransaction:
     """Sign an order for one candle with a random reference."""
     reference = secrets.token_bytes(32)
-    data = encode_call("place", 0, 0, 0, 1, price, reference, ENVELOPE)
+    data = encode_call("place", 0, 0, 0, 1, price, reference, DUMMY_ADDRESS_ENVELOPE)
     return account.sign(
-        fees, nonce, Call(bytes.fromhex(shop[2:]), price, data, ORDER_GAS)
+        fees, nonce, TransactionCall(bytes.fromhex(shop[2:]), price, data, ORDER_GAS)
     )
 
 
-def request_of(orders: Iterable[Signed]) -> Batch:
+def order_batch(orders: Iterable[SignedTransaction]) -> PreparedBatch:
     """Return a JSON-RPC batch that submits the orders."""
-    return Batch([(SEND, (order.raw,)) for order in orders], REQUEST_ORDERS_MAX)
+    return PreparedBatch(
+        [(SEND_METHOD, (order.raw,)) for order in orders], REQUEST_ORDERS_MAX
+    )
 
 
 def refusal_kind(reason: str) -> str:

@@ -9,31 +9,31 @@ from heapq import heappop, heappush
 from itertools import islice
 from typing import Any
 
-from chandlery.bench.analysis.cost import used
-from chandlery.bench.clients.nodes import Nodes, RpcRefusal
+from chandlery.bench.analysis.cost import usage_between
+from chandlery.bench.clients.nodes import NodeClient, RpcRefusal
 from chandlery.bench.clients.transactions import nonces_of, read_fees, read_funders
-from chandlery.bench.clients.wallets import Signed
+from chandlery.bench.clients.wallets import SignedTransaction
 from chandlery.bench.commands.sustained.resources import (
-    Reading,
-    profile_of,
-    recovery_us,
+    CounterSnapshot,
+    measure_ecrecover_us,
+    per_order_profile,
 )
 from chandlery.bench.commands.sustained.sending import (
     FINAL_TIMEOUT_S,
-    Plan,
+    MeasurementPlan,
     Progress,
-    followed,
+    connect_network,
     latency_figures,
-    opened,
-    price_at,
+    order_batch,
+    read_candle_price,
     refusal_kind,
-    request_of,
     run_load,
     sign_order,
+    tracking_receipts,
 )
 from chandlery.bench.errors import BenchError
 
-REFUSED_FOR_NOW = (
+TEMPORARY_REFUSALS = (
     "txpool is full",
     "account limit exceeded",
     "too many transactions behind a missing nonce",
@@ -41,7 +41,7 @@ REFUSED_FOR_NOW = (
 AGAIN_S = 0.2
 
 
-class Line:
+class ResendQueue:
     """A retry queue for the orders sent to one node.
 
     Orders that the node refuses temporarily, for example because its transaction pool
@@ -49,15 +49,17 @@ class Line:
     for FINAL_TIMEOUT_S seconds.
     """
 
-    def __init__(self, nodes: Nodes, node: int, batch: int, progress: Progress) -> None:
+    def __init__(
+        self, nodes: NodeClient, node: int, batch: int, progress: Progress
+    ) -> None:
         self._nodes, self._node, self._batch = nodes, node, batch
         self._progress = progress
-        self._offered = 0
-        self._waiting: list[tuple[int, Signed]] = []
+        self._submitted_count = 0
+        self._waiting: list[tuple[int, SignedTransaction]] = []
         """A heap of the orders that wait to be resent, by sequence number."""
         self._is_draining = False
 
-    async def offer(self, orders: Iterable[Signed]) -> None:
+    async def submit(self, orders: Iterable[SignedTransaction]) -> None:
         """Submit orders to the node, and resend those that the node refuses
         temporarily.
 
@@ -65,8 +67,8 @@ class Line:
         finished the retry queue. Concurrent calls just add their orders to the queue
         and return.
         """
-        part = list(enumerate(orders, self._offered))
-        self._offered += len(part)
+        part = list(enumerate(orders, self._submitted_count))
+        self._submitted_count += len(part)
         if self._is_draining:
             self._enqueue(part)
             return
@@ -90,24 +92,24 @@ class Line:
                 taken_s = time.monotonic()
 
     async def _submit(
-        self, part: list[tuple[int, Signed]], is_last: bool = False
+        self, part: list[tuple[int, SignedTransaction]], is_last: bool = False
     ) -> int:
         """Submit orders, and queue those that the node refuses temporarily. Return the
         number of orders that were queued.
         """
-        calls = request_of(order for _, order in part)
+        calls = order_batch(order for _, order in part)
         answers, again = await self._nodes.batch(self._node, calls), []
         for (number, order), answer in zip(part, answers, strict=True):
             reason = str(answer) if isinstance(answer, RpcRefusal) else ""
-            if reason.startswith(REFUSED_FOR_NOW) and not is_last:
-                self._progress.put_off.setdefault(order.digest, reason)
+            if reason.startswith(TEMPORARY_REFUSALS) and not is_last:
+                self._progress.deferred.setdefault(order.digest, reason)
                 again.append((number, order))
             else:
-                self._progress.note(order, answer)
+                self._progress.record_response(order, answer)
         self._enqueue(again)
         return len(again)
 
-    def _enqueue(self, part: list[tuple[int, Signed]]) -> None:
+    def _enqueue(self, part: list[tuple[int, SignedTransaction]]) -> None:
         for one in part:
             heappush(self._waiting, one)
 
@@ -115,73 +117,81 @@ class Line:
 class QueueingSender:
     """Sends every pre-signed order on schedule, through its node's retry queue."""
 
-    def __init__(self, nodes: Nodes, orders: list[list[Signed]], batch: int) -> None:
+    def __init__(
+        self, nodes: NodeClient, orders: list[list[SignedTransaction]], batch: int
+    ) -> None:
         self.progress = Progress()
         self._batch = batch
         self._orders = [iter(own) for own in orders]
         self._queues = [
-            Line(nodes, n, batch, self.progress) for n in range(len(orders))
+            ResendQueue(nodes, n, batch, self.progress) for n in range(len(orders))
         ]
 
     async def send(self, node: int, planned: float) -> None:
         """Send the node's next batch of orders."""
         orders = list(islice(self._orders[node], self._batch))
         self.progress.sent.update((order.digest, planned) for order in orders)
-        await self._queues[node].offer(orders)
+        await self._queues[node].submit(orders)
 
     def is_settled(self) -> bool:
         """Return whether every order that can still execute is final."""
-        return self.progress.not_final <= self._stuck
+        return self.progress.pending_count <= self._stuck
 
     @cached_property
     def _stuck(self) -> int:
-        return self.progress.behind_a_refusal
+        return self.progress.blocked_by_nonce_gap
 
 
-async def measure(plan: Plan) -> dict[str, Any]:
+async def measure_constant_rate(plan: MeasurementPlan) -> dict[str, Any]:
     """Run the plan and return its results as JSON data. Raises BenchError."""
-    async with opened(plan) as target:
+    async with connect_network(plan) as target:
         nodes = target.nodes
-        sender = QueueingSender(nodes, await _sign(plan, nodes), plan.batch)
-        progress, recoveries_us = sender.progress, [recovery_us()]
-        before = await target.read(plan.profile)
-        async with followed(nodes, progress):
+        sender = QueueingSender(nodes, await _presign_orders(plan, nodes), plan.batch)
+        progress, recoveries_us = sender.progress, [measure_ecrecover_us()]
+        before = await target.read_counters(plan.profile)
+        async with tracking_receipts(nodes, progress):
             period = await run_load(plan, target, plan.rate, sender)
         wall_s = max(progress.final.values(), default=time.monotonic()) - period.start_s
-        after = await target.read(plan.profile)
-        recoveries_us.append(recovery_us())
-    return _figures(plan, progress, wall_s, (before, after), recoveries_us)
+        after = await target.read_counters(plan.profile)
+        recoveries_us.append(measure_ecrecover_us())
+    return _summarize_measurement(
+        plan, progress, wall_s, (before, after), recoveries_us
+    )
 
 
-async def _sign(plan: Plan, nodes: Nodes) -> list[list[Signed]]:
+async def _presign_orders(
+    plan: MeasurementPlan, nodes: NodeClient
+) -> list[list[SignedTransaction]]:
     """Sign all orders in advance, and return one list per node. Each account sends to
     only one node, as a wallet does, so that its nonces arrive in order.
     """
     accounts = read_funders(plan.directory / "accounts.json")[1:]
     fees = await read_fees(nodes)
     nonces = await nonces_of(nodes, accounts)
-    price = await price_at(nodes, plan.shop)
+    price = await read_candle_price(nodes, plan.shop)
     count = len(nodes.urls)
-    signed: list[list[Signed]] = [[] for _ in range(count)]
+    signed: list[list[SignedTransaction]] = [[] for _ in range(count)]
     for number in range(int(plan.rate * plan.seconds)):
-        turn, node = divmod(number // plan.batch, count)
-        own = range(node % len(accounts), len(accounts), count)
-        at = own[(turn * plan.batch + number % plan.batch) % len(own)]
+        round_number, node = divmod(number // plan.batch, count)
+        node_accounts = range(node % len(accounts), len(accounts), count)
+        at = node_accounts[
+            (round_number * plan.batch + number % plan.batch) % len(node_accounts)
+        ]
         order = sign_order(accounts[at], fees, nonces[at], plan.shop, price)
         signed[node].append(order)
         nonces[at] += 1
     return signed
 
 
-def _figures(
-    plan: Plan,
+def _summarize_measurement(
+    plan: MeasurementPlan,
     progress: Progress,
     wall_s: float,
-    readings: tuple[Reading, Reading],
+    readings: tuple[CounterSnapshot, CounterSnapshot],
     recoveries_us: list[float],
 ) -> dict[str, Any]:
     before, after = readings
-    spent = used(before.sample, after.sample)
+    spent = usage_between(before.sample, after.sample)
     good = len(progress.final) - progress.reverted
     if good <= 0:
         raise BenchError(f"no order became final; refused: {progress.refused[:1]}")
@@ -193,10 +203,10 @@ def _figures(
         "orders_per_s": round(good / wall_s, 1),
         "refused": len(progress.refused),
         "first_refusal": progress.refused[0] if progress.refused else None,
-        "sent_again": dict(Counter(map(refusal_kind, progress.put_off.values()))),
+        "sent_again": dict(Counter(map(refusal_kind, progress.deferred.values()))),
         "reverted": progress.reverted,
-        "not_final": progress.not_final,
-        "not_final_behind_a_refusal": progress.behind_a_refusal,
+        "not_final": progress.pending_count,
+        "not_final_behind_a_refusal": progress.blocked_by_nonce_gap,
         **latency_figures(final[digest] - sent[digest] for digest in final),
         "blocks": progress.blocks,
         "base_fee_wei_before_and_after": [before.base_fee, after.base_fee],
@@ -207,5 +217,5 @@ def _figures(
         "cpu_us_per_order_all": round(per_order_us),
         "recovery_us_before_and_after": [round(us, 1) for us in recoveries_us],
         "cpu_per_order_in_recoveries": round(2 * per_order_us / sum(recoveries_us), 1),
-        **(profile_of(before, after, good) if plan.profile else {}),
+        **(per_order_profile(before, after, good) if plan.profile else {}),
     }

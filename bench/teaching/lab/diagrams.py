@@ -1,7 +1,7 @@
 """Builds sequence diagrams from logs, and draws them as text, Mermaid and SVG.
 
-Each row of a diagram is a `Step`: a message, or an event within one participant. Client
-requests are too numerous to draw. For each fault and kind of request, a diagram
+Each row of a diagram is a `DiagramRow`: a message, or an event within one participant.
+Client requests are too numerous to draw. For each fault and kind of request, a diagram
 therefore shows only the first failed request and the first successful one afterwards.
 
 Consensus messages are read from the validators' event logs. A node with the setting
@@ -25,17 +25,17 @@ from chandlery.common.ethereum import rlp
 
 LANE_WIDTH = 11
 LABEL_WIDTH_MAX = 60
-SVG_LANE, SVG_ROW, SVG_TOP, SVG_LEFT = 130, 26, 40, 90
+SVG_LANE_WIDTH, SVG_ROW_HEIGHT, SVG_TOP_MARGIN, SVG_LEFT_MARGIN = 130, 26, 40, 90
 STEPS_MAX = 60
-SHOPPERS, TEACHER = "shoppers", "teacher"
-SHOWN = ("browse", "place_order")
-KINDS = {0: "PROPOSAL", 1: "PREPARE", 2: "COMMIT", 3: "ROUND-CHANGE"}
-DIGEST_SHOWN = 6
-FINAL = "has the block final"
+SHOPPERS_LANE, TEACHER_LANE = "shoppers", "teacher"
+SHOWN_OPERATIONS = ("browse", "place_order")
+MESSAGE_KIND_NAMES = {0: "PROPOSAL", 1: "PREPARE", 2: "COMMIT", 3: "ROUND-CHANGE"}
+DIGEST_DIGITS_SHOWN = 6
+FINALIZED_LABEL = "has the block final"
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class DiagramRow:
     """One row of a sequence diagram: a message from `source` to `targets`, or a local
     event if there are no targets. `at_s` is in seconds since the lesson started.
     """
@@ -46,20 +46,22 @@ class Step:
     label: str
 
 
-def as_text(lanes: Sequence[str], steps: Sequence[Step]) -> list[str]:
+def as_text(lanes: Sequence[str], steps: Sequence[DiagramRow]) -> list[str]:
     """Draw a sequence diagram as text, with time running downwards. `o` marks a sender,
     `>` and `<` mark receivers, and `*` marks an event within one participant.
     """
     names = [name[: LANE_WIDTH - 1].ljust(LANE_WIDTH) for name in lanes]
     lines = [(" " * 10 + "".join(names)).rstrip()]
     for step in steps[:STEPS_MAX]:
-        lines.append(f"{step.at_s:8.3f}  {_arrow(lanes, step)} {step.label}".rstrip())
+        lines.append(
+            f"{step.at_s:8.3f}  {_text_row(lanes, step)} {step.label}".rstrip()
+        )
     if len(steps) > STEPS_MAX:
         lines.append(f"{'':10}... and {len(steps) - STEPS_MAX} more, in the files")
     return lines
 
 
-def _arrow(lanes: Sequence[str], step: Step) -> str:
+def _text_row(lanes: Sequence[str], step: DiagramRow) -> str:
     """Draw one row of the text diagram."""
     at = {name: number * LANE_WIDTH for number, name in enumerate(lanes)}
     row = [" "] * (LANE_WIDTH * len(lanes))
@@ -78,33 +80,42 @@ def _arrow(lanes: Sequence[str], step: Step) -> str:
     return "".join(row)
 
 
-def as_mermaid(lanes: Sequence[str], steps: Sequence[Step]) -> str:
+def as_mermaid(lanes: Sequence[str], steps: Sequence[DiagramRow]) -> str:
     """Return the diagram in Mermaid syntax, for editors and web pages."""
     lines = ["sequenceDiagram"]
-    lines += [f"    participant {_word(name)} as {name}" for name in lanes]
+    lines += [
+        f"    participant {_mermaid_identifier(name)} as {name}" for name in lanes
+    ]
     for step in steps[:STEPS_MAX]:
         label = step.label.replace(";", ",").replace("#", "")
         note = f"{step.at_s:.3f} s {label}"
         if not step.targets:
-            lines.append(f"    Note over {_word(step.source)}: {note}")
+            lines.append(f"    Note over {_mermaid_identifier(step.source)}: {note}")
         for target in step.targets:
-            lines.append(f"    {_word(step.source)}->>{_word(target)}: {note}")
+            lines.append(
+                "    "
+                f"{_mermaid_identifier(step.source)}->>{_mermaid_identifier(target)}: "
+                f"{note}"
+            )
     return "\n".join(lines) + "\n"
 
 
-def as_svg(lanes: Sequence[str], steps: Sequence[Step]) -> str:
+def as_svg(lanes: Sequence[str], steps: Sequence[DiagramRow]) -> str:
     """Return the diagram as a standalone SVG image, dark on light."""
-    shown = steps[:STEPS_MAX]
-    at = {name: SVG_LEFT + SVG_LANE // 2 + n * SVG_LANE for n, name in enumerate(lanes)}
-    bottom = SVG_TOP + (len(shown) + 1) * SVG_ROW
-    labels = SVG_LEFT + SVG_LANE * len(lanes)
+    shown_rows = steps[:STEPS_MAX]
+    at = {
+        name: SVG_LEFT_MARGIN + SVG_LANE_WIDTH // 2 + n * SVG_LANE_WIDTH
+        for n, name in enumerate(lanes)
+    }
+    bottom = SVG_TOP_MARGIN + (len(shown_rows) + 1) * SVG_ROW_HEIGHT
+    labels = SVG_LEFT_MARGIN + SVG_LANE_WIDTH * len(lanes)
     parts = [
-        f'<line class="lane" x1="{x}" y1="{SVG_TOP}" x2="{x}" y2="{bottom}"/>'
-        f'<text class="name" x="{x}" y="{SVG_TOP - 12}">{escape(name)}</text>'
+        f'<line class="lane" x1="{x}" y1="{SVG_TOP_MARGIN}" x2="{x}" y2="{bottom}"/>'
+        f'<text class="name" x="{x}" y="{SVG_TOP_MARGIN - 12}">{escape(name)}</text>'
         for name, x in at.items()
     ]
-    for row, step in enumerate(shown, 1):
-        y = SVG_TOP + row * SVG_ROW
+    for row, step in enumerate(shown_rows, 1):
+        y = SVG_TOP_MARGIN + row * SVG_ROW_HEIGHT
         parts.append(f'<text class="time" x="8" y="{y + 4}">{step.at_s:.3f} s</text>')
         parts.append(
             f'<text class="what" x="{labels}" y="{y + 4}">{escape(step.label)}</text>'
@@ -124,7 +135,7 @@ def as_svg(lanes: Sequence[str], steps: Sequence[Step]) -> str:
     )
 
 
-def _word(name: str) -> str:
+def _mermaid_identifier(name: str) -> str:
     """Convert a name to a valid Mermaid identifier."""
     return "".join(c if c.isalnum() else "_" for c in name)
 
@@ -142,7 +153,7 @@ _SVG_STYLE = (
 
 
 def write_diagram(
-    folder: Path, lanes: Sequence[str], steps: Sequence[Step]
+    folder: Path, lanes: Sequence[str], steps: Sequence[DiagramRow]
 ) -> list[str]:
     """Write the diagram as text, Mermaid and SVG files, and return the lines of the
     text.
@@ -157,51 +168,56 @@ def write_diagram(
 # Diagrams of the shop that runs on PostgreSQL
 
 
-def steps_of_shop(
+def shop_diagram_rows(
     happened: Sequence[dict[str, Any]],
     records: Sequence[Record],
     spans: Sequence[tuple[float, float]],
     entrance: str,
-) -> list[Step]:
+) -> list[DiagramRow]:
     """Return the sequence diagram's rows for the shop that runs on PostgreSQL. `spans`
     holds the start and end of each fault, in seconds since the load started.
     """
-    steps = [step for line in happened if (step := _step(line)) is not None]
-    for operation in SHOWN:
+    steps = [step for line in happened if (step := _event_row(line)) is not None]
+    for operation in SHOWN_OPERATIONS:
         for span in spans:
             steps += _around(records, operation, entrance, span)
     return sorted(steps, key=lambda step: step.at_s)
 
 
-def lanes_of_shop(components: Sequence[str], entrance: str) -> list[str]:
+def shop_diagram_lanes(components: Sequence[str], entrance: str) -> list[str]:
     """Return the diagram's participants in order: the teacher (who injects the faults),
     the customers, the server that they connect to, and the other servers.
     """
     rest = [name for name in components if name != entrance]
-    return [TEACHER, SHOPPERS, entrance, *rest]
+    return [TEACHER_LANE, SHOPPERS_LANE, entrance, *rest]
 
 
-def _step(line: dict[str, Any]) -> Step | None:
+def _event_row(line: dict[str, Any]) -> DiagramRow | None:
     at_s, component = line["at_ns"] / NS_PER_S, str(line["component"])
     match line["event"]:
         case "asked":
-            return Step(at_s, TEACHER, (component,), str(line["fault"]))
+            return DiagramRow(at_s, TEACHER_LANE, (component,), str(line["fault"]))
         case "begun" if line["fault"] == MACHINE_LOSS:
-            return Step(at_s, component, (), "is silent")
+            return DiagramRow(at_s, component, (), "is silent")
         case "dead":
-            return Step(at_s, component, (), f"is dead ({line['exit']})")
+            return DiagramRow(at_s, component, (), f"is dead ({line['exit']})")
         case "primary" if line.get("before"):
-            return Step(at_s, component, (), f"is the primary, after {line['before']}")
+            return DiagramRow(
+                at_s, component, (), f"is the primary, after {line['before']}"
+            )
         case "primary":
-            return Step(at_s, component, (), "is the primary")
+            return DiagramRow(at_s, component, (), "is the primary")
         case "running":
-            return Step(at_s, component, (), "runs again")
+            return DiagramRow(at_s, component, (), "runs again")
     return None
 
 
 def _around(
-    records: Sequence[Record], operation: str, entrance: str, span: tuple[float, float]
-) -> list[Step]:
+    records: Sequence[Record],
+    operation: str,
+    entry_component: str,
+    span: tuple[float, float],
+) -> list[DiagramRow]:
     """Return diagram rows that show a fault's effect on one kind of request.
 
     One row is the first failed request. The other row is the first successful request
@@ -221,16 +237,18 @@ def _around(
     ]
     if not failed:
         return []
-    word, first, last = operation.replace("_", " "), failed[0], failed[-1]
-    why = (first.error or first.outcome)[:40]
-    told = [(first, f"first {word} not served: {why}")]
+    operation_label, first, last = operation.replace("_", " "), failed[0], failed[-1]
+    reason = (first.error or first.outcome)[:40]
+    highlights = [(first, f"first {operation_label} not served: {reason}")]
     later = (a for a in attempts if a.outcome == "ok" and a.sent_ns >= last.sent_ns)
-    if (again := next(later, None)) is not None:
+    if (first_success := next(later, None)) is not None:
         count = f"{len(failed)} not served in between"
-        told.append((again, f"{word} served again, {count}"))
+        highlights.append((first_success, f"{operation_label} served again, {count}"))
     return [
-        Step(attempt.ended_ns / NS_PER_S, entrance, (SHOPPERS,), label)
-        for attempt, label in told
+        DiagramRow(
+            attempt.ended_ns / NS_PER_S, entry_component, (SHOPPERS_LANE,), label
+        )
+        for attempt, label in highlights
     ]
 
 
@@ -260,9 +278,9 @@ def read_node_log(
     `names` maps lower-case hex addresses to node names. Each entry's time is in seconds
     since the monotonic clock time `zero_s`.
     """
-    found: list[LogEntry] = []
+    entries: list[LogEntry] = []
     if not path.is_file():
-        return found
+        return entries
     with path.open("rb") as lines:
         if newest_bytes is not None:
             lines.seek(max(0, path.stat().st_size - newest_bytes))
@@ -278,15 +296,17 @@ def read_node_log(
                 continue
             if "at_ms" in entry:
                 now_s = entry["at_ms"] / 1000 - zero_s
-            heard = log_entry(entry, node, names, now_s)
-            if heard is not None:
-                found.append(heard)
-    return found
+            parsed = parse_log_entry(entry, node, names, now_s)
+            if parsed is not None:
+                entries.append(parsed)
+    return entries
 
 
-def read_simulation(lines: Iterable[str], names: Mapping[str, str]) -> list[LogEntry]:
+def parse_simulation_log(
+    lines: Iterable[str], names: Mapping[str, str]
+) -> list[LogEntry]:
     """Parse the log of `chandlery simulate --log`. Times are virtual seconds."""
-    found = []
+    entries = []
     now_s: dict[str, float] = {}
     for line in lines:
         document = orjson.loads(line)
@@ -295,41 +315,43 @@ def read_simulation(lines: Iterable[str], names: Mapping[str, str]) -> list[LogE
         host, entry = document["host"], document["entry"]
         if "at_ms" in entry:
             now_s[host] = entry["at_ms"] / 1000
-        heard = log_entry(entry, host, names, now_s.get(host, 0.0))
-        if heard is not None:
-            found.append(heard)
-    return found
+        parsed = parse_log_entry(entry, host, names, now_s.get(host, 0.0))
+        if parsed is not None:
+            entries.append(parsed)
+    return entries
 
 
-def log_entry(
+def parse_log_entry(
     entry: Mapping[str, Any], node: str, names: Mapping[str, str], at_s: float
 ) -> LogEntry | None:
     """Convert a log line to an entry, or return None if diagrams do not show it."""
     match entry["type"]:
         case "MessageReceived" if entry["peer"] is not None:
-            read = _wire(entry["message"].get("wire", ""))
+            read = _decode_wire_message(entry["message"].get("wire", ""))
             if read is None:
                 return None
             kind, height, number, digest = read
             peer = names.get(entry["peer"].lower(), entry["peer"][:8])
             return LogEntry(at_s, node, kind, height, number, digest, peer)
         case "TimerFired" if entry["kind"] == "round":
-            what = "waited long enough"
-            return LogEntry(at_s, node, what, entry["height"], entry["round"])
+            label = "waited long enough"
+            return LogEntry(at_s, node, label, entry["height"], entry["round"])
         case "CommitBlock":
-            told = entry["certificate"]
-            numbers = (told["height"], told["round"])
-            return LogEntry(at_s, node, FINAL, *numbers, told["digest"])
+            certificate = entry["certificate"]
+            numbers = (certificate["height"], certificate["round"])
+            return LogEntry(
+                at_s, node, FINALIZED_LABEL, *numbers, certificate["digest"]
+            )
         case "RecordEvidence":
             signed = entry["evidence"]["first"]
             payload = signed["payload"]
             author = names.get(signed["author"].lower(), signed["author"][:8])
-            what = f"keeps evidence: {author} signed two {payload['type'].upper()}s"
-            return LogEntry(at_s, node, what, payload["height"], payload["round"])
+            label = f"keeps evidence: {author} signed two {payload['type'].upper()}s"
+            return LogEntry(at_s, node, label, payload["height"], payload["round"])
     return None
 
 
-def _wire(wire: str) -> tuple[str, int, int, str] | None:
+def _decode_wire_message(wire: str) -> tuple[str, int, int, str] | None:
     """Decode a wire message to (kind, height, round, digest), or None if invalid."""
     try:
         parts: Any = rlp.decode(bytes.fromhex(wire))
@@ -338,11 +360,13 @@ def _wire(wire: str) -> tuple[str, int, int, str] | None:
         digest = parts[1][2]
     except (ValueError, TypeError, IndexError):
         return None
-    shown = digest.hex() if isinstance(digest, bytes) else ""
-    return KINDS.get(code, f"message {code}"), height, number, shown
+    digest_hex = digest.hex() if isinstance(digest, bytes) else ""
+    return MESSAGE_KIND_NAMES.get(code, f"message {code}"), height, number, digest_hex
 
 
-def steps_of(heard: Sequence[LogEntry], heights: Sequence[int]) -> list[Step]:
+def consensus_diagram_rows(
+    heard: Sequence[LogEntry], heights: Sequence[int]
+) -> list[DiagramRow]:
     """Return the sequence diagram's rows for the given block heights. A message to
     several nodes becomes one row, placed at the time when the first node received it.
     """
@@ -353,16 +377,18 @@ def steps_of(heard: Sequence[LogEntry], heights: Sequence[int]) -> list[Step]:
             continue
         if item.peer is None:
             label = f"{item.what} (height {item.height}, round {item.round}"
-            label += f", block {item.digest[:DIGEST_SHOWN]})" if item.digest else ")"
-            steps.append(Step(item.at_s, item.node, (), label))
+            label += (
+                f", block {item.digest[:DIGEST_DIGITS_SHOWN]})" if item.digest else ")"
+            )
+            steps.append(DiagramRow(item.at_s, item.node, (), label))
         else:
             key = (item.peer, item.what, item.height, item.round, item.digest)
             messages.setdefault(key, []).append(item)
     for (peer, what, height, number, digest), items in messages.items():
         targets = tuple(dict.fromkeys(item.node for item in items))
-        block = f" block {digest[:DIGEST_SHOWN]}" if digest else ""
+        block = f" block {digest[:DIGEST_DIGITS_SHOWN]}" if digest else ""
         label = f"{what} height {height} round {number}{block}"
-        steps.append(Step(min(item.at_s for item in items), peer, targets, label))
+        steps.append(DiagramRow(min(item.at_s for item in items), peer, targets, label))
     return sorted(steps, key=lambda step: step.at_s)
 
 
@@ -380,21 +406,21 @@ class FinalHeight:
     digests: frozenset[str]
 
 
-def finals(heard: Sequence[LogEntry]) -> dict[int, FinalHeight]:
+def finalized_heights(heard: Sequence[LogEntry]) -> dict[int, FinalHeight]:
     """Return each block height that the nodes' logs show as finalized."""
-    found: dict[int, FinalHeight] = {}
+    by_height: dict[int, FinalHeight] = {}
     for item in heard:
-        if item.what == FINAL:
-            known = found.get(
+        if item.what == FINALIZED_LABEL:
+            previous = by_height.get(
                 item.height, FinalHeight(item.at_s, item.round, frozenset())
             )
-            first_s = min(known.at_s, item.at_s)
-            digests = known.digests | {item.digest}
-            found[item.height] = FinalHeight(first_s, known.round, digests)
-    return found
+            first_s = min(previous.at_s, item.at_s)
+            digests = previous.digests | {item.digest}
+            by_height[item.height] = FinalHeight(first_s, previous.round, digests)
+    return by_height
 
 
-def finals_json(found: Mapping[int, FinalHeight]) -> dict[str, Any]:
+def finalized_heights_json(found: Mapping[int, FinalHeight]) -> dict[str, Any]:
     """Return the final heights as JSON data."""
     return {
         str(height): {

@@ -7,8 +7,8 @@ is computed from these data, never from the expected outcome.
 The lesson on equivocation uses `chandlery simulate` instead, which runs the real node
 code in virtual time with faults derived from a seed. The lesson needs a seed with the
 fault "a validator proposes two blocks per round", and disables the seed's other faults.
-`SEED` is such a seed. If a change to the simulator removes that fault from `SEED`,
-other seeds are tried.
+`EQUIVOCATION_SEED` is such a seed. If a change to the simulator removes that fault from
+`EQUIVOCATION_SEED`, other seeds are tried.
 """
 
 import asyncio
@@ -23,36 +23,46 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.bench.analysis.orders import OrderVerdict, check_orders
-from chandlery.bench.analysis.spof import Cell, Impact, Span, usual_p99s
-from chandlery.bench.clients.interface import Progress
-from chandlery.bench.commands.spof import break_part, judge
+from chandlery.bench.analysis.spof import (
+    FaultResult,
+    Impact,
+    TimeSpan,
+    baseline_p99s_ms,
+)
+from chandlery.bench.clients.interface import ProgressCallback
+from chandlery.bench.commands.spof import add_operation_verdicts, inject_and_recover
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.descriptor import PRIMARY, Descriptor
-from chandlery.bench.results.document import listed, milliseconds, plural, seconds
+from chandlery.bench.results.document import (
+    format_count,
+    format_milliseconds,
+    format_seconds,
+    join_with_and,
+)
 from chandlery.bench.results.samples import NS_PER_S, Audit, Record
 from chandlery.bench.running.session import SteadyLoad, SteadySession, steady_load
 from chandlery.bench.targets.launch import console_command
 from chandlery.bench.teaching.lab.diagrams import (
+    DiagramRow,
     FinalHeight,
     LogEntry,
-    Step,
-    finals,
-    finals_json,
-    lanes_of_shop,
+    consensus_diagram_rows,
+    finalized_heights,
+    finalized_heights_json,
+    parse_simulation_log,
     read_node_log,
-    read_simulation,
-    steps_of,
-    steps_of_shop,
+    shop_diagram_lanes,
+    shop_diagram_rows,
 )
-from chandlery.bench.teaching.lab.model import Account, Lesson
-from chandlery.common.commands import table_lines
-from chandlery.common.documents import Unreadable, parse_json
+from chandlery.bench.teaching.lab.model import Lesson, LessonReport
+from chandlery.common.commands import format_table_lines
+from chandlery.common.documents import UnreadableInputError, parse_json
 
 EVENTS_SETTING = "CHANDLERY_LOG_EVENTS"
 LOAD_S_MAX = 300.0
-QUIET_S = 4.0
+BASELINE_S = 4.0
 BEFORE_S = 20.0
-HEADER = [
+TABLE_HEADER = [
     "act",
     "operation",
     "did",
@@ -73,79 +83,83 @@ class LessonRun:
 
     descriptor: Descriptor
     operations: tuple[str, ...]
-    quiet: Span
-    acts: tuple[Cell, ...]
+    quiet: TimeSpan
+    acts: tuple[FaultResult, ...]
     records: tuple[Record, ...]
-    happened: tuple[dict[str, Any], ...]
+    events: tuple[dict[str, Any], ...]
     audit: Audit
-    heard: tuple[LogEntry, ...]
+    log_entries: tuple[LogEntry, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Findings:
+class LessonResults:
     """The results that are computed from a lesson's raw data."""
 
     usual_p99_ms: dict[str, float | None]
-    acts: tuple[Cell, ...]
+    acts: tuple[FaultResult, ...]
     orders: OrderVerdict
     finals: dict[int, FinalHeight]
 
     @property
-    def forked(self) -> list[int]:
+    def forked_heights(self) -> list[int]:
         """The block heights at which two different blocks were finalized."""
         return [height for height, f in self.finals.items() if len(f.digests) > 1]
 
     @property
-    def went_well(self) -> bool:
+    def is_safe(self) -> bool:
         """Whether no order was lost or altered, and the chain did not fork."""
-        return self.orders.passes and not self.forked
+        return self.orders.passes and not self.forked_heights
 
 
-async def give(lesson: Lesson, folder: Path, progress: Progress) -> Account:
+async def present_lesson(
+    lesson: Lesson, folder: Path, progress: ProgressCallback
+) -> LessonReport:
     """Run a lesson on real processes and return its results for presentation."""
-    course = await run_lesson(lesson, folder, progress)
-    found = findings_of(course)
-    figures = {"lesson": lesson.name, **as_json(course, found)}
-    if course.heard:
-        figures["messages"] = messages_by_kind(course.heard)
-    return Account(
+    lesson_data = await run_lesson(lesson, folder, progress)
+    results = analyse_lesson(lesson_data)
+    figures = {"lesson": lesson.name, **lesson_as_json(lesson_data, results)}
+    if lesson_data.log_entries:
+        figures["messages"] = messages_by_kind(lesson_data.log_entries)
+    return LessonReport(
         figures,
-        table_of(found),
-        sentences(found),
-        *diagram_of(course, found),
-        went_well=found.went_well,
+        results_table(results),
+        result_sentences(results),
+        *lesson_diagram(lesson_data, results),
+        is_safe=results.is_safe,
         files="figures, diagram, every request",
     )
 
 
-async def run_lesson(lesson: Lesson, folder: Path, progress: Progress) -> LessonRun:
+async def run_lesson(
+    lesson: Lesson, folder: Path, progress: ProgressCallback
+) -> LessonRun:
     """Start the lesson's shop under load, inject each fault, check the stored orders,
     and stop the shop.
     """
     faults = {act.fault for act in lesson.acts}
     load = SteadyLoad(lesson.target, folder, LOAD_S_MAX, faults=faults)
-    with event_logs():
+    with consensus_logs_enabled():
         async with steady_load(load, progress) as session:
-            if await session.well(BEFORE_S) is None:
+            if await session.wait_until_healthy(BEFORE_S) is None:
                 raise BenchError(
                     "not every operation worked before the first act; is the machine "
                     f"busy? See the logs in {folder}"
                 )
             quiet_s = session.now_s
             progress("everything works; a few seconds of peace for comparison")
-            await session.wait(QUIET_S)
-            quiet = Span(quiet_s, session.now_s)
+            await session.wait(BASELINE_S)
+            quiet = TimeSpan(quiet_s, session.now_s)
             acts = []
             for act in lesson.acts:
                 progress(act.say)
                 limits_s = (act.hold_s, act.hold_s_max)
-                cell = await break_part(session, act.who, act.fault, limits_s)
+                cell = await inject_and_recover(session, act.who, act.fault, limits_s)
                 if cell.component == PRIMARY:
                     raise BenchError("no database is the primary; see the logs")
                 if cell.not_run is not None:
                     raise BenchError(cell.not_run)
                 acts.append(cell)
-                await session.wait(QUIET_S / 2)
+                await session.wait(BASELINE_S / 2)
             progress("the last shoppers leave; reading every order back")
             await session.stop_arrivals()
             audit = await session.audit()
@@ -156,7 +170,7 @@ async def run_lesson(lesson: Lesson, folder: Path, progress: Progress) -> Lesson
         quiet,
         tuple(acts),
         tuple(session.records),
-        tuple(session.happened),
+        tuple(session.events),
         audit,
         # All nodes run on this machine, so their log times use the same monotonic clock
         # as the load generator.
@@ -167,7 +181,7 @@ async def run_lesson(lesson: Lesson, folder: Path, progress: Progress) -> Lesson
 
 
 @contextmanager
-def event_logs() -> Iterator[None]:
+def consensus_logs_enabled() -> Iterator[None]:
     """Enable consensus event logs (`log.events`) for nodes that are started inside the
     `with` block.
     """
@@ -194,25 +208,30 @@ def _read_logs(descriptor: Descriptor, folder: Path, zero_s: float) -> list[LogE
         (component.address or "").lower().removeprefix("0x"): component.name
         for component in descriptor.components
     }
-    heard: list[LogEntry] = []
+    entries: list[LogEntry] = []
     for component in descriptor.components:
         path = folder / f"{component.name}.events.jsonl"
-        heard += read_node_log(path, component.name, names, zero_s)
-    return sorted(heard, key=lambda item: item.at_s)
+        entries += read_node_log(path, component.name, names, zero_s)
+    return sorted(entries, key=lambda item: item.at_s)
 
 
-def findings_of(course: LessonRun) -> Findings:
+def analyse_lesson(course: LessonRun) -> LessonResults:
     """Compute a lesson's results from its raw data."""
     records, operations = course.records, course.operations
-    usual = usual_p99s(records, operations, [course.quiet])
-    acts = tuple(judge(cell, records, operations, usual) for cell in course.acts)
+    baseline_p99s = baseline_p99s_ms(records, operations, [course.quiet])
+    acts = tuple(
+        add_operation_verdicts(cell, records, operations, baseline_p99s)
+        for cell in course.acts
+    )
     orders = check_orders(records, course.audit.orders)
-    return Findings(usual, acts, orders, finals(course.heard))
+    return LessonResults(
+        baseline_p99s, acts, orders, finalized_heights(course.log_entries)
+    )
 
 
-def table_of(found: Findings) -> list[str]:
+def results_table(found: LessonResults) -> list[str]:
     """Return a table with one row per fault and operation."""
-    rows: list[Sequence[object]] = [HEADER]
+    rows: list[Sequence[object]] = [TABLE_HEADER]
     for number, act in enumerate(found.acts, 1):
         for name, verdict in act.operations.items():
             rows.append(
@@ -222,72 +241,74 @@ def table_of(found: Findings) -> list[str]:
                     verdict.word.value,
                     verdict.ok,
                     verdict.asked,
-                    milliseconds(verdict.p99_ms),
-                    milliseconds(found.usual_p99_ms[name]),
-                    seconds(round(verdict.outage_s, 1)),
-                    seconds(round(verdict.longest_stall_s or 0.0, 1)),
+                    format_milliseconds(verdict.p99_ms),
+                    format_milliseconds(found.usual_p99_ms[name]),
+                    format_seconds(round(verdict.outage_s, 1)),
+                    format_seconds(round(verdict.longest_stall_s or 0.0, 1)),
                 ]
             )
-    return table_lines(rows)
+    return format_table_lines(rows)
 
 
-def sentences(found: Findings) -> list[str]:
+def result_sentences(found: LessonResults) -> list[str]:
     """Describe a lesson's results in sentences."""
     lines = []
     for number, act in enumerate(found.acts, 1):
-        lines.append(f"Act {number}, {_act_sentence(act)}")
+        lines.append(f"Act {number}, {_fault_sentence(act)}")
         if found.finals:
             lines.append(_blocks_sentence(found.finals, act))
     lines.append(_orders_sentence(found.orders))
-    if found.forked:
-        lines.append(f"THE CHAIN FORKED: two final blocks at {found.forked}.")
+    if found.forked_heights:
+        lines.append(f"THE CHAIN FORKED: two final blocks at {found.forked_heights}.")
     elif found.finals:
         lines.append(
-            f"{plural(len(found.finals), 'height')} became final, each with one block "
-            "on all nodes whose logs were read."
+            f"{format_count(len(found.finals), 'height')} became final, each with one "
+            "block on all nodes whose logs were read."
         )
     return lines
 
 
-def _act_sentence(act: Cell) -> str:
+def _fault_sentence(act: FaultResult) -> str:
     by_word: dict[Impact, list[str]] = {}
     for name, verdict in act.operations.items():
         by_word.setdefault(verdict.word, []).append(name.replace("_", " "))
-    did = "; ".join(f"{word.value}: {', '.join(by_word[word])}" for word in by_word)
+    impacts = "; ".join(f"{word.value}: {', '.join(by_word[word])}" for word in by_word)
     longest = max(one.longest_stall_s or 0.0 for one in act.operations.values())
-    again = "not well again while it was watched"
+    recovery = "not well again while it was watched"
     if act.well_again_s is not None:
-        again = f"well again {seconds(round(act.well_again_s, 1))} after its end"
+        recovery = (
+            f"well again {format_seconds(round(act.well_again_s, 1))} after its end"
+        )
     return (
         f"{act.fault} of {act.component} for "
-        f"{seconds(round(act.ended_s - act.begun_s, 1))} (by {act.method}): "
-        f"{did}. Longest stall, in which an operation was requested and not served: "
-        f"{seconds(round(longest, 1))}; {again}."
+        f"{format_seconds(round(act.ended_s - act.begun_s, 1))} (by {act.method}): "
+        f"{impacts}. Longest stall, in which an operation was requested and not "
+        f"served: {format_seconds(round(longest, 1))}; {recovery}."
     )
 
 
-def _blocks_sentence(found: dict[int, FinalHeight], act: Cell) -> str:
-    during = [f for f in found.values() if act.begun_s <= f.at_s < act.ended_s]
+def _blocks_sentence(final_heights: dict[int, FinalHeight], act: FaultResult) -> str:
+    during = [f for f in final_heights.values() if act.begun_s <= f.at_s < act.ended_s]
     changed = sum(f.round > 0 for f in during)
     moments = [act.begun_s, *sorted(f.at_s for f in during), act.ended_s]
     gap = max(after - before for before, after in pairwise(moments))
     return (
-        f"Meanwhile {plural(len(during), 'block')} became final, {changed} of them "
-        f"after a change of round; the longest time without one was "
-        f"{seconds(round(gap, 1))}."
+        f"Meanwhile {format_count(len(during), 'block')} became final, {changed} of "
+        "them after a change of round; the longest time without one was "
+        f"{format_seconds(round(gap, 1))}."
     )
 
 
 def _orders_sentence(orders: OrderVerdict) -> str:
     return (
-        f"{plural(orders.acknowledged, 'order')} acknowledged: "
+        f"{format_count(orders.acknowledged, 'order')} acknowledged: "
         f"{len(orders.lost)} lost, {len(orders.duplicated)} there twice, "
         f"{len(orders.altered)} altered. Of those without an answer, "
         f"{len(orders.recovered)} are there and {len(orders.unknown)} are not."
     )
 
 
-def as_json(course: LessonRun, found: Findings) -> dict[str, Any]:
+def lesson_as_json(course: LessonRun, found: LessonResults) -> dict[str, Any]:
     """Return a lesson's results as JSON data."""
     return {
         "target": course.descriptor.rung,
@@ -306,25 +327,27 @@ def as_json(course: LessonRun, found: Findings) -> dict[str, Any]:
             for act in found.acts
         ],
         "orders": found.orders.counts,
-        "finals": finals_json(found.finals),
+        "finals": finalized_heights_json(found.finals),
     }
 
 
-def diagram_of(course: LessonRun, found: Findings) -> tuple[list[str], list[Step]]:
+def lesson_diagram(
+    course: LessonRun, found: LessonResults
+) -> tuple[list[str], list[DiagramRow]]:
     """Return the participants and rows of the sequence diagram for a lesson that ran on
     real processes.
     """
     names = [component.name for component in course.descriptor.components]
     if course.descriptor.world == "chain":
-        heights = drawn_heights(course, found)
-        return names, steps_of(course.heard, heights)
-    entrance = course.descriptor.endpoints[0].component
+        heights = diagram_heights(course, found)
+        return names, consensus_diagram_rows(course.log_entries, heights)
+    entry_component = course.descriptor.endpoints[0].component
     spans = [(act.begun_s, act.ended_s) for act in course.acts]
-    steps = steps_of_shop(course.happened, course.records, spans, entrance)
-    return lanes_of_shop(names, entrance), steps
+    steps = shop_diagram_rows(course.events, course.records, spans, entry_component)
+    return shop_diagram_lanes(names, entry_component), steps
 
 
-def drawn_heights(course: LessonRun, found: Findings) -> list[int]:
+def diagram_heights(course: LessonRun, found: LessonResults) -> list[int]:
     """Return the block heights to show in the sequence diagram.
 
     The diagram shows the last block before the first fault, and one block after that
@@ -332,10 +355,10 @@ def drawn_heights(course: LessonRun, found: Findings) -> list[int]:
     preferred. Otherwise the first block after the fault is used.
     """
     begun_s = course.acts[0].begun_s
-    peaceful = [h for h, f in found.finals.items() if f.at_s < begun_s]
+    before_fault = [h for h, f in found.finals.items() if f.at_s < begun_s]
     later = {h: f for h, f in found.finals.items() if f.at_s >= begun_s}
     changed = [h for h, f in later.items() if f.round > 0]
-    drawn = [max(peaceful)] if peaceful else []
+    drawn = [max(before_fault)] if before_fault else []
     if changed or later:
         drawn.append(min(changed or later))
     return drawn
@@ -350,12 +373,12 @@ def messages_by_kind(heard: tuple[LogEntry, ...]) -> dict[str, int]:
     return dict(sorted(counts.items()))
 
 
-SEED, SIZE = 558, 4
-LIE = "liar B: two proposals a round"
+EQUIVOCATION_SEED, VALIDATOR_COUNT = 558, 4
+EQUIVOCATION_FAULT = "liar B: two proposals a round"
 SEEDS_MAX = 600
-LIAR, NAMES = "B", "ABCD"
+BYZANTINE_NODE, NODE_NAMES = "B", "ABCD"
 TIMEOUT_S = 120.0
-LOG = "simulation.jsonl"
+LOG_FILE = "simulation.jsonl"
 
 
 @dataclass(frozen=True, slots=True)
@@ -367,28 +390,30 @@ class EquivocationFindings:
     clean: bool
     heights: dict[int, FinalHeight]
     # Maps a block height to the hashes of the faulty validator's conflicting proposals.
-    double: dict[int, tuple[str, ...]]
+    conflicting_proposals: dict[int, tuple[str, ...]]
     evidence_by: dict[str, int]  # How many proofs of double signing each node recorded.
-    heard: tuple[LogEntry, ...]
+    log_entries: tuple[LogEntry, ...]
     told: dict[str, Any]
 
 
-async def give_in_simulator(
-    lesson: Lesson, folder: Path, progress: Progress
-) -> Account:
+async def present_simulated_lesson(
+    lesson: Lesson, folder: Path, progress: ProgressCallback
+) -> LessonReport:
     """Run the lesson in which a validator proposes two conflicting blocks, and return
     its results for presentation. The diagram shows the first height at which that
     happened.
     """
-    found = await asyncio.to_thread(run_equivocation, folder)
-    forked = any(len(final.digests) > 1 for final in found.heights.values())
-    return Account(
-        {"lesson": lesson.name, **equivocation_json(found)},
+    results = await asyncio.to_thread(run_equivocation, folder)
+    forked = any(len(final.digests) > 1 for final in results.heights.values())
+    return LessonReport(
+        {"lesson": lesson.name, **equivocation_json(results)},
         [],
-        equivocation_sentences(found),
-        [*NAMES],
-        steps_of(found.heard, [min(found.double, default=1)]),
-        went_well=found.clean and not forked,
+        equivocation_sentences(results),
+        [*NODE_NAMES],
+        consensus_diagram_rows(
+            results.log_entries, [min(results.conflicting_proposals, default=1)]
+        ),
+        is_safe=results.clean and not forked,
         files="figures, diagram, event log",
     )
 
@@ -397,66 +422,76 @@ def run_equivocation(folder: Path) -> EquivocationFindings:
     """Simulate a validator that proposes two blocks per round, and find its conflicting
     proposals in the event log.
     """
-    log = folder / LOG
-    seed, position = find_seed()
-    words = ["--seed", str(seed), "--keep", str(position), "--log", str(log)]
-    told = _simulate(*words)[0]
-    if told["schedule"] != [LIE]:
-        raise BenchError(f"the simulator did not keep to '{LIE}': {told['schedule']}")
+    log = folder / LOG_FILE
+    seed, position = find_equivocation_seed()
+    arguments = ["--seed", str(seed), "--keep", str(position), "--log", str(log)]
+    summary = _simulate(*arguments)[0]
+    if summary["schedule"] != [EQUIVOCATION_FAULT]:
+        raise BenchError(
+            f"the simulator did not keep to '{EQUIVOCATION_FAULT}': "
+            f"{summary['schedule']}"
+        )
     # The simulator gives its validators fixed addresses: A is a0a0...a0, B is
     # a1a1...a1, and so on.
-    names = {f"a{n}" * 20: name for n, name in enumerate(NAMES)}
+    names = {f"a{n}" * 20: name for n, name in enumerate(NODE_NAMES)}
     with log.open(encoding="utf-8") as lines:
-        heard = read_simulation(lines, names)
+        entries = parse_simulation_log(lines, names)
     return EquivocationFindings(
-        told["clean"],
-        finals(heard),
-        _double(heard),
-        _evidence(heard),
-        tuple(heard),
-        told,
+        summary["clean"],
+        finalized_heights(entries),
+        _find_conflicting_proposals(entries),
+        _count_evidence(entries),
+        tuple(entries),
+        summary,
     )
 
 
-def find_seed() -> tuple[int, int]:
+def find_equivocation_seed() -> tuple[int, int]:
     """Find a simulator seed that makes a validator propose two blocks per round.
 
     Each seed generates a list of faults. Return the seed and the index of the double
     proposal in that list. Raises BenchError if no seed is found.
     """
-    for seed in (SEED, *range(SEEDS_MAX)):
+    for seed in (EQUIVOCATION_SEED, *range(SEEDS_MAX)):
         schedule = _simulate("--seed", str(seed))[0]["schedule"]
-        if LIE in schedule:
-            return seed, schedule.index(LIE)
+        if EQUIVOCATION_FAULT in schedule:
+            return seed, schedule.index(EQUIVOCATION_FAULT)
     raise BenchError(
-        f"none of {SEEDS_MAX} seeds plans '{LIE}'; `chandlery simulate --seed N "
-        f"--size {SIZE}` shows the plan of a seed"
+        f"none of {SEEDS_MAX} seeds plans '{EQUIVOCATION_FAULT}'; `chandlery simulate "
+        f"--seed N --size {VALIDATOR_COUNT}` shows the plan of a seed"
     )
 
 
 def _simulate(*words: str) -> list[dict[str, Any]]:
     """Run `chandlery simulate --json` and return its parsed output."""
-    done = subprocess.run(
-        [*console_command(), "simulate", "--size", str(SIZE), "--json", *words],
+    completed = subprocess.run(
+        [
+            *console_command(),
+            "simulate",
+            "--size",
+            str(VALIDATOR_COUNT),
+            "--json",
+            *words,
+        ],
         capture_output=True,
         text=True,
         timeout=TIMEOUT_S,
         check=False,
     )
     try:
-        told = parse_json(done.stdout, "the simulator's answer")
-    except Unreadable:
-        raise BenchError(f"the simulator failed: {done.stderr.strip()}") from None
-    return list(told)
+        output = parse_json(completed.stdout, "the simulator's answer")
+    except UnreadableInputError:
+        raise BenchError(f"the simulator failed: {completed.stderr.strip()}") from None
+    return list(output)
 
 
-def _double(heard: list[LogEntry]) -> dict[int, tuple[str, ...]]:
+def _find_conflicting_proposals(entries: list[LogEntry]) -> dict[int, tuple[str, ...]]:
     """Return the hashes of the faulty validator's conflicting block proposals, by
     height.
     """
     proposed: dict[tuple[int, int], dict[str, None]] = {}
-    for item in heard:
-        if item.what == "PROPOSAL" and item.peer == LIAR:
+    for item in entries:
+        if item.what == "PROPOSAL" and item.peer == BYZANTINE_NODE:
             proposed.setdefault((item.height, item.round), {})[item.digest] = None
     return {
         height: tuple(digests)
@@ -465,9 +500,9 @@ def _double(heard: list[LogEntry]) -> dict[int, tuple[str, ...]]:
     }
 
 
-def _evidence(heard: list[LogEntry]) -> dict[str, int]:
+def _count_evidence(entries: list[LogEntry]) -> dict[str, int]:
     counts: dict[str, int] = {}
-    for item in heard:
+    for item in entries:
         if item.what.startswith("keeps evidence"):
             counts[item.node] = counts.get(item.node, 0) + 1
     return dict(sorted(counts.items()))
@@ -476,28 +511,31 @@ def _evidence(heard: list[LogEntry]) -> dict[str, int]:
 def equivocation_sentences(found: EquivocationFindings) -> list[str]:
     """Describe the results of the equivocation lesson in sentences."""
     forked = [height for height, f in found.heights.items() if len(f.digests) > 1]
-    heights = sorted(found.double)
+    heights = sorted(found.conflicting_proposals)
     lines = [
-        f"B proposed two blocks at {plural(len(heights), 'height')} "
-        f"({listed([str(height) for height in heights])}).",
-        f"{plural(len(found.heights), 'height')} became final"
+        f"B proposed two blocks at {format_count(len(heights), 'height')} "
+        f"({join_with_and([str(height) for height in heights])}).",
+        f"{format_count(len(found.heights), 'height')} became final"
         + (f"; THE CHAIN FORKED at {forked}." if forked else ", each with one block."),
     ]
     changed = [h for h in heights if h in found.heights and found.heights[h].round > 0]
-    kept = [h for h in heights if h in found.heights and found.heights[h].round == 0]
+    finalized = [
+        h for h in heights if h in found.heights and found.heights[h].round == 0
+    ]
     if changed:
         lines.append(
-            f"At {listed([str(h) for h in changed])} no block got a quorum in B's "
-            "round: the round was changed and another validator proposed."
+            f"At {join_with_and([str(h) for h in changed])} no block got a quorum in "
+            "B's round: the round was changed and another validator proposed."
         )
-    if kept:
+    if finalized:
         lines.append(
-            f"At {listed([str(h) for h in kept])} one of the two blocks got a quorum "
-            "all the same; the other could not."
+            f"At {join_with_and([str(h) for h in finalized])} one of the two blocks "
+            "got a quorum all the same; the other could not."
         )
-    told = [f"{name} {count}" for name, count in found.evidence_by.items()]
+    evidence_counts = [f"{name} {count}" for name, count in found.evidence_by.items()]
     lines.append(
-        f"Evidence of double signatures was kept: {', '.join(told) or 'none'} (times)."
+        "Evidence of double signatures was kept: "
+        f"{', '.join(evidence_counts) or 'none'} (times)."
     )
     wrong = "nothing wrong" if found.clean else f"ERRORS: {found.told['findings']}"
     lines.append(f"The simulator's checkers of the whole history found {wrong}.")
@@ -510,7 +548,9 @@ def equivocation_json(found: EquivocationFindings) -> dict[str, Any]:
         "target": "simulator",
         "seed": found.told["seed"],
         "clean": found.clean,
-        "double_proposals": {str(h): list(d) for h, d in found.double.items()},
+        "double_proposals": {
+            str(h): list(d) for h, d in found.conflicting_proposals.items()
+        },
         "evidence_kept": found.evidence_by,
-        "finals": finals_json(found.heights),
+        "finals": finalized_heights_json(found.heights),
     }

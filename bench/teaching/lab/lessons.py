@@ -16,54 +16,54 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.errors import BenchError, Exit, Fields, nearest
+from chandlery.bench.errors import BenchError, ExitCode, Fields, suggest_closest_name
 from chandlery.bench.progress import Terminal
-from chandlery.bench.results.folder import folder_for, write_json
+from chandlery.bench.results.folder import command_results_folder, write_json
 from chandlery.bench.teaching.lab.diagrams import write_diagram
-from chandlery.bench.teaching.lab.model import Account, Lesson
+from chandlery.bench.teaching.lab.model import Lesson, LessonReport
 from chandlery.common.documents import parse_toml, read_text
-from chandlery.common.installed import ROOT, documents
+from chandlery.common.installed import SOURCE_ROOT, docs_root
 
-TEXTS = Path(__file__).with_suffix(".toml")
+LESSONS_PATH = Path(__file__).with_suffix(".toml")
 WIDTH = 88
 
 
 @dataclass(frozen=True, slots=True)
-class _Texts:
+class _LessonsFile:
     lesson: tuple[Lesson, ...]
 
 
-_document = parse_toml(read_text(TEXTS), TEXTS.name)
-LESSONS = Fields(_document, TEXTS.name).record(_Texts).lesson
+_document = parse_toml(read_text(LESSONS_PATH), LESSONS_PATH.name)
+LESSONS = Fields(_document, LESSONS_PATH.name).read_dataclass(_LessonsFile).lesson
 
 
 def run(arguments: argparse.Namespace) -> int:
     """List the lessons, or run one."""
     if arguments.lesson is None:
-        return _list(arguments.json)
+        return _print_lessons(arguments.json)
     lesson = next((one for one in LESSONS if one.name == arguments.lesson), None)
     if lesson is None:
         names = [one.name for one in LESSONS]
         raise BenchError(
             f"there is no lesson '{arguments.lesson}'; there are: {', '.join(names)}"
-            f"{nearest(arguments.lesson, names)}"
+            f"{suggest_closest_name(arguments.lesson, names)}"
         )
-    folder = folder_for(f"lab-{lesson.name}", None, Path(arguments.out))
-    return _give(lesson, folder, bool(arguments.json))
+    folder = command_results_folder(f"lab-{lesson.name}", None, Path(arguments.out))
+    return _run_and_print(lesson, folder, bool(arguments.json))
 
 
-def _list(as_json: bool) -> int:
+def _print_lessons(as_json: bool) -> int:
     if as_json:
-        print(json.dumps([_entry(lesson) for lesson in LESSONS], indent=1))
-        return Exit.OK
+        print(json.dumps([_lesson_entry(lesson) for lesson in LESSONS], indent=1))
+        return ExitCode.OK
     for lesson in LESSONS:
         where = f"on {lesson.target}" if lesson.target else "in the simulator"
         print(f"{lesson.name:<16} {lesson.title} ({where}, about {lesson.about_s} s)")
     print("\nGive one with: chandlery lab LESSON")
-    return Exit.OK
+    return ExitCode.OK
 
 
-def _entry(lesson: Lesson) -> dict[str, Any]:
+def _lesson_entry(lesson: Lesson) -> dict[str, Any]:
     return {
         "name": lesson.name,
         "title": lesson.title,
@@ -73,7 +73,7 @@ def _entry(lesson: Lesson) -> dict[str, Any]:
     }
 
 
-def _give(lesson: Lesson, folder: Path, as_json: bool) -> int:
+def _run_and_print(lesson: Lesson, folder: Path, as_json: bool) -> int:
     """Run a lesson, on real processes or in the simulator, and present it."""
     # Import these here, so that listing the lessons works without the optional
     # dependencies.
@@ -81,21 +81,25 @@ def _give(lesson: Lesson, folder: Path, as_json: bool) -> int:
     from chandlery.bench.teaching.lab import lesson_run
 
     if not as_json:
-        print("\n".join(before(lesson)), flush=True)
-    give = lesson_run.give if lesson.target else lesson_run.give_in_simulator
-    account = run_loop(give(lesson, folder, Terminal().say))
+        print("\n".join(introduction_lines(lesson)), flush=True)
+    run_lesson = (
+        lesson_run.present_lesson
+        if lesson.target
+        else lesson_run.present_simulated_lesson
+    )
+    account = run_loop(run_lesson(lesson, folder, Terminal().print_line))
     write_json(folder / "figures.json", account.figures)
     diagram = write_diagram(folder, account.lanes, account.steps)
     if as_json:
         figures = {**account.figures, "files": str(folder.resolve())}
         print(json.dumps(figures, indent=1))
     else:
-        print("\n".join(after(lesson, account, diagram)))
+        print("\n".join(conclusion_lines(lesson, account, diagram)))
         print(f"\nFiles ({account.files}): {folder.resolve()}")
-    return Exit.OK if account.went_well else Exit.CHECK_FAILED
+    return ExitCode.OK if account.is_safe else ExitCode.CHECK_FAILED
 
 
-def before(lesson: Lesson) -> list[str]:
+def introduction_lines(lesson: Lesson) -> list[str]:
     """Return the lines shown before a lesson: its title and introduction."""
     lines = [f"LESSON {lesson.name}: {lesson.title}", ""]
     for paragraph in lesson.before:
@@ -103,7 +107,9 @@ def before(lesson: Lesson) -> list[str]:
     return lines
 
 
-def after(lesson: Lesson, account: Account, diagram: Sequence[str]) -> list[str]:
+def conclusion_lines(
+    lesson: Lesson, account: LessonReport, diagram: Sequence[str]
+) -> list[str]:
     """Return the lines shown after a lesson: measurements, diagram and questions."""
     lines = ["", "WHAT WAS MEASURED", ""]
     if account.table:
@@ -115,8 +121,8 @@ def after(lesson: Lesson, account: Account, diagram: Sequence[str]) -> list[str]
     for number, question in enumerate(lesson.questions, 1):
         wrapped = textwrap.wrap(question.text, WIDTH - 3, subsequent_indent="   ")
         lines += ["", f"{number}. {wrapped[0]}", *wrapped[1:]]
-        look = textwrap.wrap(f"Look: {question.look}", WIDTH - 3)
-        lines += [f"   {line}" for line in look]
-    if documents() != Path.cwd():
-        lines += ["", f"Documents are in {documents()}, code is in {ROOT}."]
+        hint_lines = textwrap.wrap(f"Look: {question.look}", WIDTH - 3)
+        lines += [f"   {line}" for line in hint_lines]
+    if docs_root() != Path.cwd():
+        lines += ["", f"Documents are in {docs_root()}, code is in {SOURCE_ROOT}."]
     return lines

@@ -4,11 +4,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from chandlery.bench.teaching.lab.diagrams import Step
+from chandlery.bench.teaching.lab.diagrams import DiagramRow
 
 
 @dataclass(frozen=True, slots=True)
-class Act:
+class LessonFault:
     """One fault that a lesson injects.
 
     `who` is the component to break, by name or by role ("primary"). The fault lasts
@@ -42,14 +42,14 @@ class Lesson:
     before: tuple[str, ...]
     questions: tuple[Question, ...]
     target: str = ""
-    acts: tuple[Act, ...] = ()
+    acts: tuple[LessonFault, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Account:
+class LessonReport:
     """A lesson's results for presentation: figures, table, sentences and diagram.
 
-    `went_well` is True if no invariant was violated. `files` is a text for the user
+    `is_safe` is True if no invariant was violated. `files` is a text for the user
     that names the lesson's output files.
     """
 
@@ -57,6 +57,6 @@ class Account:
     table: Sequence[str]
     sentences: Sequence[str]
     lanes: Sequence[str]
-    steps: Sequence[Step]
-    went_well: bool
+    steps: Sequence[DiagramRow]
+    is_safe: bool
     files: str

@@ -6,11 +6,11 @@ from importlib.resources import files
 from chandlery.bench.errors import Fields
 from chandlery.common.documents import parse_toml
 
-FILE = "chapters.toml"
+CHAPTERS_FILE = "chapters.toml"
 
 
 @dataclass(frozen=True, slots=True)
-class Trial:
+class ChapterExperiment:
     """An experiment in the guided tour, such as killing a server.
 
     The audience first guesses the outcome. `guesses` holds the choices, and `right` is
@@ -61,11 +61,11 @@ class Chapter:
     kept: str = ""
     next: str = ""
     beside: bool = False
-    trial: tuple[Trial, ...] = ()
+    trial: tuple[ChapterExperiment, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class FinalChoice:
     """One possible answer to the question at the end of the tour, and the advice shown
     for that answer.
     """
@@ -80,9 +80,9 @@ class Book:
 
     chapter: tuple[Chapter, ...]
     question: str
-    choice: tuple[Choice, ...]
+    choice: tuple[FinalChoice, ...]
 
-    def home_of(self, number: int) -> int:
+    def shop_chapter_index(self, number: int) -> int:
         """Return the index of the chapter that starts the given chapter's shop.
 
         Most chapters start their own shop. An optional chapter reuses the shop of an
@@ -90,7 +90,7 @@ class Book:
         """
         return next(n for n in range(number, -1, -1) if not self.chapter[n].beside)
 
-    def after(self, number: int) -> int:
+    def next_main_chapter(self, number: int) -> int:
         """Return the index of the first non-optional chapter after chapter `number`, or
         the total number of chapters if there is none.
         """
@@ -100,5 +100,7 @@ class Book:
 
 def load_book() -> Book:
     """Load the chapters from the `chapters.toml` in this package."""
-    text = (files("chandlery.bench.teaching.story") / FILE).read_text(encoding="utf-8")
-    return Fields(parse_toml(text, FILE), FILE).record(Book)
+    text = (files("chandlery.bench.teaching.story") / CHAPTERS_FILE).read_text(
+        encoding="utf-8"
+    )
+    return Fields(parse_toml(text, CHAPTERS_FILE), CHAPTERS_FILE).read_dataclass(Book)

@@ -31,17 +31,17 @@ from cryptography.x509.oid import NameOID
 
 from chandlery.bench.errors import BenchError
 
-OpenShops = Callable[[], Mapping[str, Sequence[str]]]
+ShopUrlSource = Callable[[], Mapping[str, Sequence[str]]]
 """A function that returns the endpoint URLs of the running shops, keyed by backend
 ("central" or "chain").
 """
 
-PATHS = {
+ALLOWED_PATHS = {
     "central": re.compile(r"/(worker\.js|(static|api)(/\w[\w.-]*)+)?"),
     "chain": re.compile(r"/(genesis\.json|shop(/\w[\w.-]*)*/?)"),
 }
 FRONT_PAGES = {"central": "/", "chain": "/shop/"}
-RPC_METHODS = re.compile(
+ALLOWED_RPC_METHODS = re.compile(
     r"eth_(get[A-Z]\w+|blockNumber|call|chainId|estimateGas|gasPrice"
     r"|maxPriorityFeePerGas|sendRawTransaction)|qbft_get\w+|chandlery_publicNodes"
 )
@@ -53,13 +53,13 @@ RESPONSE_HEADERS = (
 MAX_BODY_BYTES = 256 * 1024
 TIMEOUT_S = 20.0
 CERTIFICATE_LIFETIME = timedelta(days=30)
-NO_SHOP = "No shop is open at the moment. This page reloads by itself."
+NO_SHOP_MESSAGE = "No shop is open at the moment. This page reloads by itself."
 
 
-class Classroom:
+class ClassroomProxy:
     """Forwards the storefront's requests to the shop of the current chapter."""
 
-    def __init__(self, open_shops: OpenShops, http: aiohttp.ClientSession) -> None:
+    def __init__(self, open_shops: ShopUrlSource, http: aiohttp.ClientSession) -> None:
         self._open_shops = open_shops
         self._http = http
 
@@ -73,7 +73,7 @@ class Classroom:
             return await self._forward(request, body, shops[kind])
         if shops and request.method == "GET" and request.path in FRONT_PAGES.values():
             raise web.HTTPFound(FRONT_PAGES[next(iter(shops))])
-        return _no_shop()
+        return _no_shop_response()
 
     async def _forward(
         self, request: web.Request, body: bytes, urls: Sequence[str]
@@ -94,12 +94,12 @@ class Classroom:
                     data=body or None,
                     allow_redirects=False,
                 ) as answer:
-                    return await _response(request.path, answer)
+                    return await _relay_response(request.path, answer)
             except aiohttp.ClientConnectorError:
                 continue
             except (aiohttp.ClientError, TimeoutError):
                 break
-        return _no_shop()
+        return _no_shop_response()
 
 
 def _backend_for(method: str, path: str, body: bytes) -> str:
@@ -110,7 +110,7 @@ def _backend_for(method: str, path: str, body: bytes) -> str:
         if not _is_storefront_rpc(body):
             raise web.HTTPForbidden
         return "chain"
-    for kind, paths in PATHS.items():
+    for kind, paths in ALLOWED_PATHS.items():
         if paths.fullmatch(path) and (method == "GET" or path.startswith("/api/")):
             return kind
     raise web.HTTPNotFound
@@ -120,12 +120,12 @@ def _is_storefront_rpc(body: bytes) -> bool:
     try:
         parsed = orjson.loads(body)
         calls = parsed if isinstance(parsed, list) else [parsed]
-        return all(RPC_METHODS.fullmatch(call["method"]) for call in calls)
+        return all(ALLOWED_RPC_METHODS.fullmatch(call["method"]) for call in calls)
     except (ValueError, LookupError, TypeError):
         return False
 
 
-async def _response(path: str, answer: aiohttp.ClientResponse) -> web.Response:
+async def _relay_response(path: str, answer: aiohttp.ClientResponse) -> web.Response:
     body = await answer.read()
     if path.endswith("/static/config.json") and answer.ok:
         body = _public_config(body)
@@ -152,13 +152,13 @@ def _public_config(body: bytes) -> bytes:
     return orjson.dumps({**config, "is_temporary": True})
 
 
-def _no_shop() -> web.Response:
-    return web.Response(status=503, text=NO_SHOP, headers={"Refresh": "3"})
+def _no_shop_response() -> web.Response:
+    return web.Response(status=503, text=NO_SHOP_MESSAGE, headers={"Refresh": "3"})
 
 
 @asynccontextmanager
 async def serving_classroom(
-    open_shops: OpenShops, host: str, port: int
+    open_shops: ShopUrlSource, host: str, port: int
 ) -> AsyncIterator[str]:
     """Run the proxy, and yield the URL that pupils open. Raises BenchError if the proxy
     cannot listen on `host` and `port`.
@@ -171,20 +171,22 @@ async def serving_classroom(
         timeout=aiohttp.ClientTimeout(total=TIMEOUT_S),
     ) as http:
         app = web.Application(client_max_size=MAX_BODY_BYTES)
-        app.router.add_route("*", "/{path:.*}", Classroom(open_shops, http).handle)
+        app.router.add_route("*", "/{path:.*}", ClassroomProxy(open_shops, http).handle)
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
         await runner.setup()
         try:
             try:
-                await web.TCPSite(runner, host, port, ssl_context=_tls()).start()
+                await web.TCPSite(
+                    runner, host, port, ssl_context=_self_signed_tls_context()
+                ).start()
             except (OSError, UnicodeError) as error:
                 raise BenchError(f"--host {host}: cannot listen: {error}") from None
-            yield f"https://{_reachable(host)}:{runner.addresses[0][1]}/"
+            yield f"https://{_reachable_host(host)}:{runner.addresses[0][1]}/"
         finally:
             await runner.cleanup()
 
 
-def _reachable(host: str) -> str:
+def _reachable_host(host: str) -> str:
     """Return the host part of the URL for pupils. If `host` is a wildcard such as
     0.0.0.0, return one of this machine's non-loopback IPv4 addresses.
     """
@@ -199,7 +201,7 @@ def _reachable(host: str) -> str:
     return next(addresses, "127.0.0.1")
 
 
-def _tls() -> ssl.SSLContext:
+def _self_signed_tls_context() -> ssl.SSLContext:
     """Return a TLS context with a new self-signed certificate and a temporary key."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "chandlery story")])

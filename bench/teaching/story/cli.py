@@ -7,7 +7,7 @@ folder cannot be written.
 import argparse
 from pathlib import Path
 
-from chandlery.bench.errors import BenchError, Exit, within
+from chandlery.bench.errors import BenchError, ExitCode, check_range
 
 PORT_MAX = 65_535
 
@@ -54,15 +54,15 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Serve the story until Ctrl-C, or until its page is closed."""
-    within("--port", arguments.port, 0, PORT_MAX)
-    within("--shop-port", arguments.shop_port, 0, PORT_MAX)
+    check_range("--port", arguments.port, 0, PORT_MAX)
+    check_range("--shop-port", arguments.shop_port, 0, PORT_MAX)
     if arguments.shop_port and not arguments.host:
         raise BenchError("--shop-port needs --host")
-    from chandlery.bench.results.folder import folder_for
+    from chandlery.bench.results.folder import command_results_folder
     from chandlery.bench.running.session import run_loop
-    from chandlery.bench.teaching.story.server import tell
+    from chandlery.bench.teaching.story.server import run_story
 
-    folder = folder_for("story", None, Path(arguments.out))
+    folder = command_results_folder("story", None, Path(arguments.out))
     classroom = arguments.host, arguments.shop_port
-    run_loop(tell(folder, arguments.port, arguments.record, *classroom))
-    return Exit.OK
+    run_loop(run_story(folder, arguments.port, arguments.record, *classroom))
+    return ExitCode.OK

@@ -1,8 +1,9 @@
 """Tracks an action that the tour's presenter applied to a shop, and its outcome.
 
 The audience guesses the outcome beforehand. The page marks a guess as correct only
-while `Event.outcome` equals the expected outcome, `Trial.expect`. The page's headline
-is computed from the same measurements, so it cannot contradict the marked guess.
+while `PresenterAction.outcome` equals the expected outcome, `ChapterExperiment.expect`.
+The page's headline is computed from the same measurements, so it cannot contradict the
+marked guess.
 
 The outcomes are:
 
@@ -21,68 +22,77 @@ The outcomes are:
 
 from dataclasses import dataclass
 
-from chandlery.bench.live.shoppers import Shoppers
+from chandlery.bench.live.shoppers import LiveCustomerStats
 
-SELLING = ("unharmed", "harmed", "recovered")
-EXPECTED = ("unharmed", "recovered", "repaired", "one-order", "caught")
+SELLING_OUTCOMES = ("unharmed", "harmed", "recovered")
+EXPECTED_OUTCOMES = ("unharmed", "recovered", "repaired", "one-order", "caught")
 """The outcomes that a chapter may declare as the expected result of an experiment."""
 
 
 @dataclass(slots=True)
-class Event:
+class PresenterAction:
     """One action by the guided tour's presenter, such as killing a server.
 
-    The field `happened` is the first sentence of the page's headline. The field `noun`
-    is a short name for the event, such as "the crash". `began_s` is the event's time,
-    in seconds since the load started.
+    The field `description` is the first sentence of the page's headline. The field
+    `noun` is a short name for the event, such as "the crash". `began_s` is the event's
+    time, in seconds since the load started.
     """
 
-    happened: str
+    description: str
     noun: str
     began_s: float
-    counted: str = ""
+    audit_sentence: str = ""
     lost: int | None = None
     """The number of confirmed orders that are missing, or None until the stored orders
     have been checked.
     """
     _is_repaired: bool = False
-    _unaided: str = ""
-    _settled: tuple[str, str] | None = None
+    _unaided_outcome: str = ""
+    _final_outcome: tuple[str, str] | None = None
 
-    def repair(self, shoppers: Shoppers) -> None:
+    def record_repair(self, shoppers: LiveCustomerStats) -> None:
         """Record that the presenter restarted, resumed or reconnected a component."""
         if self._is_repaired:
             return
-        self._is_repaired, self._unaided = True, shoppers.outcome(self.began_s)
-        if self._unaided in SELLING:
-            self.conclude(self._unaided, shoppers.told(self.began_s))
+        self._is_repaired, self._unaided_outcome = (
+            True,
+            shoppers.classify_impact(self.began_s),
+        )
+        if self._unaided_outcome in SELLING_OUTCOMES:
+            self.conclude(self._unaided_outcome, shoppers.describe_impact(self.began_s))
 
     def conclude(self, outcome: str, sentence: str) -> None:
         """Freeze this event's outcome, so that the shop's later problems do not change
         it.
         """
-        self._settled = outcome, sentence
+        self._final_outcome = outcome, sentence
 
-    def record_count(self, lost: int, sentence: str, shoppers: Shoppers) -> None:
+    def record_lost_orders(
+        self, lost: int, sentence: str, shoppers: LiveCustomerStats
+    ) -> None:
         """Record how many confirmed orders are missing."""
-        self.lost, self.counted = lost, sentence
-        if self._settled is None and self.outcome(shoppers) == "repaired":
-            self.conclude("repaired", shoppers.told(self.began_s))
+        self.lost, self.audit_sentence = lost, sentence
+        if self._final_outcome is None and self.outcome(shoppers) == "repaired":
+            self.conclude("repaired", shoppers.describe_impact(self.began_s))
 
-    def outcome(self, shoppers: Shoppers) -> str:
+    def outcome(self, shoppers: LiveCustomerStats) -> str:
         """Return the event's outcome, one of those listed in the module's docstring."""
         if self.lost:
             return "lost"
-        if self._settled is not None:
-            return self._settled[0]
-        now = shoppers.outcome(self.began_s)
+        if self._final_outcome is not None:
+            return self._final_outcome[0]
+        now = shoppers.classify_impact(self.began_s)
         if not self._is_repaired:
             return now
-        if not self._unaided and now not in ("closed", "recovered"):
+        if not self._unaided_outcome and now not in ("closed", "recovered"):
             return "too-soon"
         return "repaired" if self.lost == 0 and now != "closed" else "closed"
 
-    def headline(self, shoppers: Shoppers) -> str:
+    def headline(self, shoppers: LiveCustomerStats) -> str:
         """Return a headline that says what happened and what customers noticed."""
-        since = self._settled[1] if self._settled else shoppers.told(self.began_s)
-        return f"{self.happened} {since}".strip()
+        since = (
+            self._final_outcome[1]
+            if self._final_outcome
+            else shoppers.describe_impact(self.began_s)
+        )
+        return f"{self.description} {since}".strip()

@@ -22,12 +22,12 @@ from chandlery.bench.errors import StorageError
 from chandlery.bench.teaching.story.story import Story
 from chandlery.common.pages import InlinedPage
 
-DATA = '<script type="application/gzip" id="recording">{}</script>\n  </head>'
-POLICY = '<meta http-equiv="Content-Security-Policy" content="{}" />\n    <title>'
+RECORDING_TAG = '<script type="application/gzip" id="recording">{}</script>\n  </head>'
+CSP_META_TAG = '<meta http-equiv="Content-Security-Policy" content="{}" />\n    <title>'
 
 
 @asynccontextmanager
-async def recording(
+async def record_story(
     story: Story, file: Path | None, page: Mapping[str, Traversable]
 ) -> AsyncIterator[None]:
     """Record every state of the tour's page during the `with` block, and write the
@@ -42,17 +42,17 @@ async def recording(
     except OSError as error:
         raise StorageError(file, error) from None
     frames: list[orjson.Fragment] = []
-    task = asyncio.create_task(_keep(story, frames))
-    story.failures.watch(task, "Recording")
+    task = asyncio.create_task(_capture_frames(story, frames))
+    story.failures.watch_task(task, "Recording")
     try:
         yield
     finally:
         task.cancel()
-        text = as_page(page, {"book": asdict(story.book), "frames": frames})
+        text = standalone_page(page, {"book": asdict(story.book), "frames": frames})
         file.write_text(text, encoding="utf-8")
 
 
-async def _keep(story: Story, frames: list[orjson.Fragment]) -> None:
+async def _capture_frames(story: Story, frames: list[orjson.Fragment]) -> None:
     while True:
         state = await story.next_state()
         # Skip the states in which the chapter's servers are still starting.
@@ -62,15 +62,17 @@ async def _keep(story: Story, frames: list[orjson.Fragment]) -> None:
             frames.append(orjson.Fragment(orjson.dumps({**state, "shops": shops})))
 
 
-def as_page(page: Mapping[str, Traversable], story: dict[str, Any]) -> str:
+def standalone_page(page: Mapping[str, Traversable], story: dict[str, Any]) -> str:
     """Return one HTML document with the page's files and the recorded story."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         (folder / "static").mkdir()
-        for place, file in page.items():
-            (folder / (place or "index.html")).write_bytes(file.read_bytes())
-        whole = InlinedPage(folder)
+        for url_path, file in page.items():
+            (folder / (url_path or "index.html")).write_bytes(file.read_bytes())
+        inlined = InlinedPage(folder)
     data = base64.b64encode(gzip.compress(orjson.dumps(story))).decode()
-    policy = POLICY.format(f"default-src 'none'; {whole.policy}")
-    text = whole.text.replace("<title>", policy, 1)
-    return text.replace("</head>", DATA.format(data), 1)
+    policy = CSP_META_TAG.format(
+        f"default-src 'none'; {inlined.content_security_policy}"
+    )
+    text = inlined.text.replace("<title>", policy, 1)
+    return text.replace("</head>", RECORDING_TAG.format(data), 1)

@@ -1,8 +1,8 @@
 """Serves the guided tour's page, streams state updates to it, and applies the
 presenter's actions.
 
-Each open page holds a server-sent event stream. The tour ends `GONE_S` seconds after
-the last stream has closed.
+Each open page holds a server-sent event stream. The tour ends `ABANDONED_AFTER_S`
+seconds after the last stream has closed.
 """
 
 import asyncio
@@ -19,22 +19,22 @@ from aiohttp import web
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.live.server import (
+    CONTENT_TYPES,
     HEADERS,
     HOST,
-    TYPES,
-    json_answer,
-    only_from_here,
+    json_response,
+    require_local_origin,
 )
 from chandlery.bench.progress import Terminal
-from chandlery.bench.teaching.lab.lesson_run import event_logs
+from chandlery.bench.teaching.lab.lesson_run import consensus_logs_enabled
 from chandlery.bench.teaching.story.chapters import load_book
-from chandlery.bench.teaching.story.recording import recording
-from chandlery.bench.teaching.story.story import Story, telling
+from chandlery.bench.teaching.story.recording import record_story
+from chandlery.bench.teaching.story.story import Story, running_story
 
 # Seconds to keep running after the last page was closed. This lets the presenter visit
 # another site in the same tab and come back.
-GONE_S = 180.0
-BODY_MAX = 4_096
+ABANDONED_AFTER_S = 180.0
+BODY_BYTES_MAX = 4_096
 
 
 def page_files() -> dict[str, Traversable]:
@@ -55,46 +55,48 @@ class PageServer:
         self._story = story
         self._classroom = classroom
         self._files = page_files()
-        self._pages = 0
-        self._is_left = asyncio.Event()
-        self._leaving: asyncio.TimerHandle | None = None
+        self._open_page_count = 0
+        self._is_abandoned = asyncio.Event()
+        self._abandon_timer: asyncio.TimerHandle | None = None
 
     def app(self) -> web.Application:
         """Return the web application with all routes."""
-        app = web.Application(middlewares=[only_from_here], client_max_size=BODY_MAX)
-        app.router.add_get("/book.json", self._book)
-        app.router.add_get("/events", self._events)
-        app.router.add_post("/act", self._act)
-        app.router.add_get("/{name:.*}", self._file)
+        app = web.Application(
+            middlewares=[require_local_origin], client_max_size=BODY_BYTES_MAX
+        )
+        app.router.add_get("/book.json", self._serve_chapters)
+        app.router.add_get("/events", self._stream_events)
+        app.router.add_post("/act", self._handle_action)
+        app.router.add_get("/{name:.*}", self._serve_file)
         return app
 
-    async def until_left(self) -> None:
-        """Wait until `GONE_S` seconds have passed since the last open page was
-        closed.
+    async def wait_until_abandoned(self) -> None:
+        """Wait until `ABANDONED_AFTER_S` seconds have passed since the last open page
+        was closed.
         """
-        await self._is_left.wait()
+        await self._is_abandoned.wait()
 
-    async def _file(self, request: web.Request) -> web.Response:
+    async def _serve_file(self, request: web.Request) -> web.Response:
         if request.path == "/favicon.ico":
             return web.Response(status=204)
         file = self._files.get(request.match_info["name"])
         if file is None:
             raise web.HTTPNotFound
-        kind = TYPES["." + file.name.rpartition(".")[2]]
+        kind = CONTENT_TYPES["." + file.name.rpartition(".")[2]]
         text = file.read_text(encoding="utf-8")
         return web.Response(text=text, content_type=kind, headers=HEADERS)
 
-    async def _book(self, _: web.Request) -> web.Response:
-        return json_answer({**asdict(self._story.book), "classroom": self._classroom})
+    async def _serve_chapters(self, _: web.Request) -> web.Response:
+        return json_response({**asdict(self._story.book), "classroom": self._classroom})
 
-    async def _events(self, request: web.Request) -> web.StreamResponse:
+    async def _stream_events(self, request: web.Request) -> web.StreamResponse:
         """Stream every new state as a server-sent event."""
         stream = web.StreamResponse(headers=HEADERS)
         stream.content_type = "text/event-stream"
         await stream.prepare(request)
-        self._pages += 1
-        if self._leaving is not None:
-            self._leaving.cancel()
+        self._open_page_count += 1
+        if self._abandon_timer is not None:
+            self._abandon_timer.cancel()
         try:
             state = self._story.state
             while True:
@@ -103,28 +105,30 @@ class PageServer:
         except ConnectionError:
             return stream
         finally:
-            self._pages -= 1
-            if not self._pages:
+            self._open_page_count -= 1
+            if not self._open_page_count:
                 loop = asyncio.get_running_loop()
-                self._leaving = loop.call_later(GONE_S, self._is_left.set)
+                self._abandon_timer = loop.call_later(
+                    ABANDONED_AFTER_S, self._is_abandoned.set
+                )
 
-    async def _act(self, request: web.Request) -> web.Response:
+    async def _handle_action(self, request: web.Request) -> web.Response:
         try:
-            asked: Any = orjson.loads(await request.read())
-            if "chapter" in asked:
-                await self._story.go(int(asked["chapter"]))
-                return json_answer({})
-            shop, part = int(asked["shop"]), str(asked["part"])
-            event = await self._story.act(shop, part, str(asked["action"]))
+            body: Any = orjson.loads(await request.read())
+            if "chapter" in body:
+                await self._story.go_to_chapter(int(body["chapter"]))
+                return json_response({})
+            shop, part = int(body["shop"]), str(body["part"])
+            event = await self._story.apply_action(shop, part, str(body["action"]))
         except (ValueError, LookupError, TypeError):
-            return json_answer({"error": "that is not an action"}, 400)
+            return json_response({"error": "that is not an action"}, 400)
         except BenchError as error:
-            return json_answer({"error": str(error)}, 409)
-        return json_answer({"event": event})
+            return json_response({"error": str(error)}, 409)
+        return json_response({"event": event})
 
 
 @asynccontextmanager
-async def serving(
+async def serve_story_page(
     story: Story, port: int, classroom: str = ""
 ) -> AsyncIterator[tuple[PageServer, str]]:
     """Serve the story's page, and yield the server and its URL."""
@@ -139,7 +143,7 @@ async def serving(
         await runner.cleanup()
 
 
-async def tell(
+async def run_story(
     folder: Path, port: int, record: Path | None, host: str = "", shop_port: int = 0
 ) -> None:
     """Serve the guided tour until its page is closed.
@@ -151,18 +155,22 @@ async def tell(
     async with AsyncExitStack() as stack:
         # Enable the nodes' consensus event logs. The tour's page needs these logs to
         # show the steps of a purchase.
-        stack.enter_context(event_logs())
-        story = await stack.enter_async_context(telling(load_book(), folder, terminal))
+        stack.enter_context(consensus_logs_enabled())
+        story = await stack.enter_async_context(
+            running_story(load_book(), folder, terminal)
+        )
         if host:
             from chandlery.bench.teaching.story.classroom import serving_classroom
 
-            proxy = serving_classroom(story.open_shops, host, shop_port)
+            proxy = serving_classroom(story.open_shop_urls, host, shop_port)
             classroom = await stack.enter_async_context(proxy)
-        page = serving(story, port, classroom)
+        page = serve_story_page(story, port, classroom)
         server, address = await stack.enter_async_context(page)
-        await stack.enter_async_context(recording(story, record, page_files()))
-        terminal.say(f"the story is at {address} (Ctrl-C ends it)")
+        await stack.enter_async_context(record_story(story, record, page_files()))
+        terminal.print_line(f"the story is at {address} (Ctrl-C ends it)")
         if classroom:
-            terminal.say(f"pupils buy at {classroom} (accept its certificate warning)")
-        await server.until_left()
-        terminal.say("its page was closed, so the shops are closing too")
+            terminal.print_line(
+                f"pupils buy at {classroom} (accept its certificate warning)"
+            )
+        await server.wait_until_abandoned()
+        terminal.print_line("its page was closed, so the shops are closing too")

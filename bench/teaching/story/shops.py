@@ -1,6 +1,6 @@
 """Starts, observes, breaks and stops the shops in the chapters of the guided tour.
 
-    chapter = OpenChapter(load_book().chapter[3], folder, progress)
+    chapter = RunningChapter(load_book().chapter[3], folder, progress)
     await chapter.open()
     await chapter.state()
     await chapter.close()  # no process is left
@@ -25,60 +25,60 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.bench.analysis.orders import check_orders
-from chandlery.bench.clients.interface import Progress
+from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.errors import BenchError
-from chandlery.bench.live.failures import Failures
+from chandlery.bench.live.failures import BackgroundErrors
 from chandlery.bench.live.picture import ACTIONS as ACTIONS
 from chandlery.bench.live.picture import Observer, label_of
-from chandlery.bench.live.shoppers import Shoppers
+from chandlery.bench.live.shoppers import LiveCustomerStats
 from chandlery.bench.results.descriptor import PRIMARY
-from chandlery.bench.results.document import plural
+from chandlery.bench.results.document import format_count
 from chandlery.bench.results.samples import NS_PER_S, Record
 from chandlery.bench.running.session import SteadyLoad, SteadySession, steady_load
 from chandlery.bench.targets.launch import (
-    ACCOUNTS,
-    Running,
+    ACCOUNTS_FILE,
+    RunningTarget,
     Storefront,
     copy_orders,
     open_storefront,
 )
 from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.teaching.story.chapters import Chapter
-from chandlery.bench.teaching.story.event import Event
-from chandlery.bench.teaching.story.liar import Simulation
-from chandlery.bench.teaching.story.way import KEEPERS, Way, way_of
-from chandlery.shop_contract.jsonrpc import JsonRpc, ShopError
+from chandlery.bench.teaching.story.event import PresenterAction
+from chandlery.bench.teaching.story.liar import ByzantineSimulation
+from chandlery.bench.teaching.story.way import STORAGE_ROLES, OrderTrace, trace_order
+from chandlery.shop_contract.jsonrpc import JsonRpcClient, ShopError
 
-VISITS_PER_S = 4.0
+SESSIONS_PER_S = 4.0
 # The load's duration, in effect unlimited. Sessions are generated lazily, so a long
 # duration costs nothing.
 LOAD_S = 365 * 86_400.0
 # Seconds for which the page keeps showing the same order trace, so that the audience
 # has time to read the trace.
-WAY_EVERY_S = 10.0
+TRACE_INTERVAL_S = 10.0
 # Number of recent orders from which one is picked for tracing. The order with the
 # median latency is picked.
 COMPARED = 3
 # Minimum seconds between the presenter's action and the check for lost orders.
 CALM_S = 2.0
-BROKEN = {
+FAULT_PHRASES = {
     "machine-loss": ("lost power", "the power cut"),
     "kill": ("died", "the crash"),
     "pause": ("froze", "the freeze"),
     "cut": ("was cut off", "the cut"),
 }
-DOUBLE = "double"  # the action that attempts a double spend at a node
+DOUBLE_SPEND_ACTION = "double"  # the action that attempts a double spend at a node
 # Number of the latest requests to search for acknowledged orders.
-RECENT = 200
+RECENT_RECORD_COUNT = 200
 # Number of customer sessions whose transactions are signed in advance, before a shop
 # opens.
-SIGNED = 50
-SIGNING = "chandlery.bench.shop.chain"
-NEW = "This shop is new, so it started without orders."
-ONE_ORDER = ("one-order", "Only one counts.")
+PRESIGNED_MAX = 50
+SIGNING_MODULE = "chandlery.bench.shop.chain"
+NEW_SHOP_MESSAGE = "This shop is new, so it started without orders."
+ONE_ORDER_OUTCOME = ("one-order", "Only one counts.")
 
 
-class Shop:
+class RunningShop:
     """One running architecture with its simulated customers."""
 
     def __init__(
@@ -86,36 +86,36 @@ class Shop:
         session: SteadySession,
         observer: Observer,
         page: Storefront,
-        failures: Failures | None = None,
+        failures: BackgroundErrors | None = None,
     ) -> None:
         self.descriptor = session.descriptor
-        self._failures = failures or Failures()
+        self._background_errors = failures or BackgroundErrors()
         self._session = session
         self._observer = observer
-        self._shoppers = Shoppers(session.folder)
+        self._customer_stats = LiveCustomerStats(session.folder)
         self._page = page
-        self._way: Way | None = None
-        self._way_at_s = -WAY_EVERY_S
-        self._event: Event | None = None
-        self._events = 0
+        self._trace: OrderTrace | None = None
+        self._traced_at_s = -TRACE_INTERVAL_S
+        self._last_action: PresenterAction | None = None
+        self._action_count = 0
         # The time of the presenter's last action, such as killing a server. It is None
         # if no check for lost orders is pending.
-        self._acted_s: float | None = None
-        self._counting: asyncio.Task[None] | None = None
+        self._last_action_s: float | None = None
+        self._audit_task: asyncio.Task[None] | None = None
 
-    async def move(self, target: Running) -> int:
+    async def migrate_orders(self, target: RunningTarget) -> int:
         """Stop this shop's load, and copy its orders and customers into the new shop
         `target`. Return the number of orders in the new shop. Raises BenchError.
         """
-        await self._session.send_home()
+        await self._session.cancel_load()
         parts = await self._session.supervisor.components(sampled=False)
-        primary = await self._session.holder(PRIMARY)
+        primary = await self._session.component_with_role(PRIMARY)
         has_primary = any(p.name == primary and p.state == "running" for p in parts)
         for part in () if has_primary else parts:
-            if part.role in KEEPERS and part.state != "running":
-                is_lost = self._observer.is_lost(part.name)
+            if part.role in STORAGE_ROLES and part.state != "running":
+                is_lost = self._observer.is_machine_lost(part.name)
                 is_paused = part.state == "paused" and not is_lost
-                await self._observer.act(
+                await self._observer.apply_action(
                     part.name, "resume" if is_paused else "restart"
                 )
         return await copy_orders(self._session.running, target, self._session.folder)
@@ -124,121 +124,134 @@ class Shop:
         """Cancel any running check for lost orders. The shop's servers are stopped by
         `open_shop`, not here.
         """
-        if self._counting is not None:
-            self._counting.cancel()
-            await asyncio.wait({self._counting})
+        if self._audit_task is not None:
+            self._audit_task.cancel()
+            await asyncio.wait({self._audit_task})
 
     async def state(self) -> dict[str, Any]:
         """Return the shop's current state for the guided tour's page.
 
-        The keys `said`, `outcome` and `counted` describe the presenter's latest action.
-        The key `event` holds that action's sequence number. The key `said_now`
+        The keys `said`, `outcome` and `audit_sentence` describe the presenter's latest
+        action. The key `event` holds that action's sequence number. The key `said_now`
         describes what customers experienced in the last few seconds.
         """
-        session, shoppers = self._session, self._shoppers
+        session, shoppers = self._session, self._customer_stats
         if session.failure is not None:
-            self._failures.report("Simulating the shoppers", session.failure)
-        session.show()
-        shoppers.read()
+            self._background_errors.report("Simulating the shoppers", session.failure)
+        session.update_live_files()
+        shoppers.read_new_samples()
         picture = await self._observer.state()
         leaders = [part["id"] for part in picture["parts"] if part.get("leads")]
-        if (order := next(self._orders(), None)) is not None:
-            with self._failures.caught("Tracing an order"):
-                await self._follow(leaders[0] if leaders else None)
-            self._count_if_due(order)
-        event, wait_s = self._event, shoppers.wait_s()
-        picture["shoppers"] = shoppers.drawn(event.began_s if event else None)
+        if (order := next(self._recent_orders(), None)) is not None:
+            with self._background_errors.catching("Tracing an order"):
+                await self._trace_recent_order(leaders[0] if leaders else None)
+            self._audit_if_due(order)
+        event, wait_s = self._last_action, shoppers.median_latency_s()
+        picture["shoppers"] = shoppers.diagram_counts(event.began_s if event else None)
         return {
             "picture": picture,
-            "sold": shoppers.sold,
+            "sold": shoppers.order_count,
             "wait_ms": wait_s and wait_s * 1000,
-            "said_now": shoppers.told(),
-            "event": self._events,
-            "said": event.headline(shoppers) if event else shoppers.told(),
+            "said_now": shoppers.describe_impact(),
+            "event": self._action_count,
+            "said": event.headline(shoppers) if event else shoppers.describe_impact(),
             "outcome": event.outcome(shoppers) if event else "",
-            "counted": event.counted if event else "",
-            "fate": self._fate(),
-            "way": self._way and self._way.as_json(),
+            "counted": event.audit_sentence if event else "",
+            "fate": self._availability(),
+            "way": self._trace and self._trace.as_json(),
             "page": self._page.url + self._page.fragment,
         }
 
-    def _fate(self) -> str:
+    def _availability(self) -> str:
         """Return "shut" if the shop is down after the presenter's latest action, "open"
         if it is taking orders, or "" if that is not yet known.
         """
-        if self._event is None:
+        if self._last_action is None:
             return ""
-        if self._shoppers.is_stuck:
+        if self._customer_stats.is_stalled:
             return "shut"
-        return "open" if self._shoppers.sells_since(self._event.began_s) else ""
+        return (
+            "open"
+            if self._customer_stats.has_sold_since(self._last_action.began_s)
+            else ""
+        )
 
-    def _orders(self) -> Iterator[Record]:
+    def _recent_orders(self) -> Iterator[Record]:
         """Yield the recently acknowledged orders, newest first."""
-        newest = reversed(self._session.records[-RECENT:])
+        newest = reversed(self._session.records[-RECENT_RECORD_COUNT:])
         return (r for r in newest if r.order and r.outcome == "ok")
 
-    async def _follow(self, leader: str | None) -> None:
-        """Trace a recent order through the shop's components, once every `WAY_EVERY_S`
-        seconds.
+    async def _trace_recent_order(self, leader: str | None) -> None:
+        """Trace a recent order through the shop's components, once every
+        `TRACE_INTERVAL_S` seconds.
 
         The order with the median latency is chosen, to avoid outliers. For example, a
         shop's first order is slow because the caches are cold.
         """
-        if self._session.now_s - self._way_at_s < WAY_EVERY_S:
+        if self._session.now_s - self._traced_at_s < TRACE_INTERVAL_S:
             return
-        newest = [*islice(self._orders(), COMPARED)]
+        newest = [*islice(self._recent_orders(), COMPARED)]
         if len(newest) < COMPARED:
             return
-        usual = sorted(newest, key=lambda order: order.latency_ns)[COMPARED // 2]
-        found = await asyncio.to_thread(way_of, self._session, usual, leader)
-        if found is not None:
-            self._way, self._way_at_s = found, self._session.now_s
+        median_order = sorted(newest, key=lambda order: order.latency_ns)[COMPARED // 2]
+        trace = await asyncio.to_thread(
+            trace_order, self._session, median_order, leader
+        )
+        if trace is not None:
+            self._trace, self._traced_at_s = trace, self._session.now_s
 
-    def _count_if_due(self, order: Record) -> None:
+    def _audit_if_due(self, order: Record) -> None:
         """Start a check for lost orders once the shop is selling again after the
         presenter's last action.
 
         `order` is the newest acknowledged order. It must have been sent at least
         `CALM_S` seconds after the action.
         """
-        if self._acted_s is None or order.sent_ns / NS_PER_S < self._acted_s + CALM_S:
+        if (
+            self._last_action_s is None
+            or order.sent_ns / NS_PER_S < self._last_action_s + CALM_S
+        ):
             return
-        self._acted_s = None
-        if self._event is not None:
-            self._find_out(self._count(self._event))
+        self._last_action_s = None
+        if self._last_action is not None:
+            self._start_audit(self._audit_orders(self._last_action))
 
-    def _find_out(self, work: Coroutine[Any, Any, None]) -> None:
+    def _start_audit(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a check of the orders as a background task, and cancel any previous
         check.
         """
-        if self._counting is not None:
-            self._counting.cancel()
-        self._counting = asyncio.create_task(work)
-        self._failures.watch(self._counting, "Checking the orders")
+        if self._audit_task is not None:
+            self._audit_task.cancel()
+        self._audit_task = asyncio.create_task(work)
+        self._background_errors.watch_task(self._audit_task, "Checking the orders")
 
-    async def _count(self, event: Event) -> None:
+    async def _audit_orders(self, event: PresenterAction) -> None:
         """Check that the shop still has all orders that it confirmed before `event`."""
         before_ns = event.began_s * NS_PER_S
-        told = [r for r in self._session.records if r.final_ns <= before_ns]
-        found = check_orders(told, (await self._session.audit()).orders)
-        sentence = told_of_orders(found.acknowledged, len(found.lost), event.noun)
-        event.record_count(len(found.lost), sentence, self._shoppers)
+        earlier_records = [r for r in self._session.records if r.final_ns <= before_ns]
+        verdict = check_orders(earlier_records, (await self._session.audit()).orders)
+        sentence = describe_order_survival(
+            verdict.acknowledged, len(verdict.lost), event.noun
+        )
+        event.record_lost_orders(len(verdict.lost), sentence, self._customer_stats)
 
-    async def _spend_twice(self, part: str, event: Event) -> None:
+    async def _attempt_double_spend(self, part: str, event: PresenterAction) -> None:
         """Attempt a double spend, and record which order became final."""
         # Imported here because the signing libraries load slowly.
-        from chandlery.bench.teaching.story.double import spend_twice
+        from chandlery.bench.teaching.story.double import attempt_double_spend
 
         try:
-            found = await asyncio.to_thread(spend_twice, self._session.running, part)
+            finalized = await asyncio.to_thread(
+                attempt_double_spend, self._session.running, part
+            )
         except (ShopError, TimeoutError) as error:
-            event.counted = f"That could not be tried: {error}"
+            event.audit_sentence = f"That could not be tried: {error}"
             event.conclude("other", "")
             return
         nodes = len(self.descriptor.components)
-        event.counted = told_of_two(found, nodes)
-        is_one = sorted(found.values()) == [0, nodes]
-        event.conclude(*(ONE_ORDER if is_one else ("other", "")))
+        event.audit_sentence = describe_double_spend(finalized, nodes)
+        is_one = sorted(finalized.values()) == [0, nodes]
+        event.conclude(*(ONE_ORDER_OUTCOME if is_one else ("other", "")))
 
     async def act(self, part: str, action: str) -> int:
         """Apply the presenter's action to a component: break it, repair it, or attempt
@@ -249,37 +262,37 @@ class Shop:
         """
         names = [each.name for each in self.descriptor.components]
         is_chain = self.descriptor.world == "chain"
-        is_known = action in ACTIONS or (action == DOUBLE and is_chain)
+        is_known = action in ACTIONS or (action == DOUBLE_SPEND_ACTION and is_chain)
         if not is_known or part not in names:
             raise BenchError(f"there is no {part} that could be told to {action}")
-        if action != DOUBLE:
-            await self._observer.act(part, action)
+        if action != DOUBLE_SPEND_ACTION:
+            await self._observer.apply_action(part, action)
         self._session.event(action, part, by="hand")
-        self._acted_s = self._session.now_s
-        if action == DOUBLE:
-            event = self._begin("Two orders use the same money.", "")
+        self._last_action_s = self._session.now_s
+        if action == DOUBLE_SPEND_ACTION:
+            event = self._record_action("Two orders use the same money.", "")
             event.conclude("", "Which will count?")
-            self._acted_s = None
-            self._find_out(self._spend_twice(part, event))
-        elif action in BROKEN:
-            happened, noun = BROKEN[action]
-            self._begin(f"{_subject(part)} {happened}.", noun)
-        elif self._event is not None:
-            self._event.repair(self._shoppers)
-        return self._events
+            self._last_action_s = None
+            self._start_audit(self._attempt_double_spend(part, event))
+        elif action in FAULT_PHRASES:
+            happened, noun = FAULT_PHRASES[action]
+            self._record_action(f"{_sentence_subject(part)} {happened}.", noun)
+        elif self._last_action is not None:
+            self._last_action.record_repair(self._customer_stats)
+        return self._action_count
 
-    def _begin(self, happened: str, noun: str) -> Event:
+    def _record_action(self, happened: str, noun: str) -> PresenterAction:
         """Record a new action by the presenter, and cancel any running check for lost
         orders.
         """
-        if self._counting is not None:
-            self._counting.cancel()
-        self._event = Event(happened, noun, self._session.now_s)
-        self._events += 1
-        return self._event
+        if self._audit_task is not None:
+            self._audit_task.cancel()
+        self._last_action = PresenterAction(happened, noun, self._session.now_s)
+        self._action_count += 1
+        return self._last_action
 
 
-def _subject(part: str) -> str:
+def _sentence_subject(part: str) -> str:
     """Return a component's name as the subject of a sentence."""
     label = label_of(part)
     return label if label[-1].isdigit() else f"The {label[0].lower()}{label[1:]}"
@@ -287,50 +300,52 @@ def _subject(part: str) -> str:
 
 @asynccontextmanager
 async def open_shop(
-    load: SteadyLoad, progress: Progress, failures: Failures | None = None
-) -> AsyncIterator[Shop]:
+    load: SteadyLoad,
+    progress: ProgressCallback,
+    failures: BackgroundErrors | None = None,
+) -> AsyncIterator[RunningShop]:
     """Start a shop, yield it, and stop it afterwards.
 
     Simulated customers arrive only after the caller sets the asyncio event
-    `load.doors`.
+    `load.start_signal`.
     """
     async with (
         steady_load(load, progress) as session,
         Observer(
             session.descriptor.as_json(),
-            split=session.split if load.faults else None,
+            split=session.partition if load.faults else None,
             failures=failures,
         ) as observer,
     ):
         page = await asyncio.to_thread(open_storefront, session.running)
         if session.descriptor.world == "chain":
-            await asyncio.to_thread(_offer_play_money, session.running)
-        shop = Shop(session, observer, page, failures)
+            await asyncio.to_thread(_fund_demo_faucet, session.running)
+        shop = RunningShop(session, observer, page, failures)
         try:
             yield shop
         finally:
             await shop.close()
 
 
-def _offer_play_money(running: Running) -> None:
+def _fund_demo_faucet(running: RunningTarget) -> None:
     """Fund the storefront's demo faucet, so that visitors can buy on the chain without
     the presenter's key.
     """
-    from chandlery.shop_contract.demo import fill_purse
+    from chandlery.shop_contract.demo import fund_faucet
     from chandlery.shop_contract.keys import load_demo_accounts
 
-    *_, giver = load_demo_accounts(running.folder / ACCOUNTS)
-    fill_purse(JsonRpc(running.descriptor.endpoints[0].url), giver)
+    *_, funder = load_demo_accounts(running.folder / ACCOUNTS_FILE)
+    fund_faucet(JsonRpcClient(running.descriptor.endpoints[0].url), funder)
 
 
-class OpenChapter:
+class RunningChapter:
     """The running shops of one chapter."""
 
     def __init__(
         self,
         chapter: Chapter,
         folder: Path,
-        progress: Progress,
+        progress: ProgressCallback,
         cuts: bool = False,
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
@@ -342,28 +357,30 @@ class OpenChapter:
         self._on_change = on_change
         self.chapter = chapter
         self.error = ""
-        self.failures = Failures()
+        self.failures = BackgroundErrors()
         self._faults = ("split",) if cuts else ()
         self._folder = folder
         self._progress = progress
-        self._shops: dict[str, Shop] = {}
-        self._simulation = Simulation(folder, self.failures)
-        self._is_ready, self._doors = asyncio.Event(), asyncio.Event()
+        self._shops: dict[str, RunningShop] = {}
+        self._simulation = ByzantineSimulation(folder, self.failures)
+        self._is_ready, self._start_signal = asyncio.Event(), asyncio.Event()
         self._is_open = asyncio.Event()
-        self._before: OpenChapter | None = None
-        self._came = 0  # the number of orders copied from the previous shop
+        self._previous_chapter: RunningChapter | None = None
+        self._migrated_order_count = (
+            0  # the number of orders copied from the previous shop
+        )
         kinds = [parse_target(target).kind for target in chapter.targets]
         self.keeps_orders = kinds == ["central"]
         """Whether this chapter's orders can be copied into the next chapter's shop."""
         self._task = asyncio.create_task(self._run())
 
     @property
-    def shops(self) -> list[Shop]:
+    def shops(self) -> list[RunningShop]:
         """The shops that are ready, in the chapter's order."""
         return [self._shops[t] for t in self.chapter.targets if t in self._shops]
 
     @property
-    def shown(self) -> Sequence[Shop | Simulation]:
+    def visible_shops(self) -> Sequence[RunningShop | ByzantineSimulation]:
         """The shops that the page displays. Empty until all of the chapter's shops are
         open.
         """
@@ -371,7 +388,7 @@ class OpenChapter:
             return ()
         return self.shops if self.chapter.targets else (self._simulation,)
 
-    async def open(self, before: "OpenChapter | None" = None) -> None:
+    async def open(self, before: "RunningChapter | None" = None) -> None:
         """Wait until all of the chapter's shops have started, and then let customers
         in.
 
@@ -379,9 +396,9 @@ class OpenChapter:
         first. If any shop failed to start, no shop opens.
         """
         await self._is_ready.wait()
-        if not self._doors.is_set():
-            self._before = before
-            self._doors.set()
+        if not self._start_signal.is_set():
+            self._previous_chapter = before
+            self._start_signal.set()
         await self._is_open.wait()
 
     @property
@@ -394,20 +411,20 @@ class OpenChapter:
         shops are open.
         """
         is_open = self._is_open.is_set()
-        shops = [await shop.state() for shop in self.shown]
+        shops = [await shop.state() for shop in self.visible_shops]
         return {
             "is_open": is_open,
             "error": self.error,
             "shops": shops,
-            "kept": self._kept() if is_open else "",
+            "kept": self._migration_sentence() if is_open else "",
         }
 
-    def _kept(self) -> str:
+    def _migration_sentence(self) -> str:
         """Return a sentence about the orders carried over from the previous shop."""
-        if self._came:
-            orders = plural(self._came, "order")
+        if self._migrated_order_count:
+            orders = format_count(self._migrated_order_count, "order")
             return f"The old shop's {orders} were carried over. {self.chapter.kept}"
-        return NEW if self.keeps_orders else self.chapter.kept
+        return NEW_SHOP_MESSAGE if self.keeps_orders else self.chapter.kept
 
     async def close(self) -> None:
         """Stop all of the chapter's processes."""
@@ -420,15 +437,15 @@ class OpenChapter:
         try:
             async with asyncio.TaskGroup() as group:
                 for target in self.chapter.targets:
-                    group.create_task(self._keep(target))
+                    group.create_task(self._run_shop(target))
         except* Exception as errors:
             self.error = "This shop is not running."
             self.failures.report("Running the shop", errors)
         self._is_ready.set()
-        await self._doors.wait()
+        await self._start_signal.wait()
         self._is_open.set()
 
-    async def _furnish(self, running: Running) -> None:
+    async def _prepare_shop(self, running: RunningTarget) -> None:
         """Prepare a shop whose servers have just started.
 
         If the chapter consists of one centralized shop, wait until the presenter opens
@@ -437,40 +454,42 @@ class OpenChapter:
         if running.descriptor.world == "chain":
             # Importing the signing libraries is slow. Do it in a thread, so that the
             # event loop keeps serving the other shops.
-            await asyncio.to_thread(import_module, SIGNING)
+            await asyncio.to_thread(import_module, SIGNING_MODULE)
         if self.keeps_orders:
             self._is_ready.set()
-            await self._doors.wait()
-            if self._before is not None:
+            await self._start_signal.wait()
+            if self._previous_chapter is not None:
                 # If copying fails, the error is shown and the new shop opens without
                 # the old orders.
-                with self.failures.caught("Copying the orders"):
-                    self._came = await self._before.shops[0].move(running)
+                with self.failures.catching("Copying the orders"):
+                    self._migrated_order_count = await self._previous_chapter.shops[
+                        0
+                    ].migrate_orders(running)
 
-    async def _keep(self, target: str) -> None:
+    async def _run_shop(self, target: str) -> None:
         load = SteadyLoad(
-            *(target, self._folder / target, LOAD_S, VISITS_PER_S),
-            doors=self._doors,
-            furnish=self._furnish,
+            *(target, self._folder / target, LOAD_S, SESSIONS_PER_S),
+            start_signal=self._start_signal,
+            on_started=self._prepare_shop,
             faults=self._faults,
             # Simulate network partitions with TCP relays instead of cgroups, because
             # cgroups are not available on every machine.
             has_cgroups=False,
-            signed=SIGNED,
+            signed=PRESIGNED_MAX,
             on_change=self._on_change,
         )
         async with open_shop(load, self._progress, self.failures) as shop:
             self._shops[target] = shop
             if len(self._shops) == len(self.chapter.targets):
                 self._is_ready.set()
-                await self._doors.wait()
+                await self._start_signal.wait()
                 self._is_open.set()
             await asyncio.Event().wait()  # run until cancelled
 
 
-def told_of_orders(confirmed: int, lost: int, event: str) -> str:
+def describe_order_survival(confirmed: int, lost: int, event: str) -> str:
     """Return a sentence that says whether the orders from before `event` survived."""
-    orders = f"{plural(confirmed, 'order')} from before {event}"
+    orders = f"{format_count(confirmed, 'order')} from before {event}"
     if lost:
         return f"{lost:,} of {orders} {'is' if lost == 1 else 'are'} missing."
     if confirmed == 1:
@@ -478,11 +497,12 @@ def told_of_orders(confirmed: int, lost: int, event: str) -> str:
     return f"All {orders} are still there." if confirmed else f"There were {orders}."
 
 
-def told_of_two(found: Mapping[str, int], nodes: int) -> str:
+def describe_double_spend(found: Mapping[str, int], nodes: int) -> str:
     """Return a sentence that says how many nodes finalized each of the two orders."""
-    words = {0: "none", nodes: f"all {nodes} nodes"}
+    phrases = {0: "none", nodes: f"all {nodes} nodes"}
     ends = [
-        f"at {label_of(name)} counts on {words.get(count, f'{count} of {nodes} nodes')}"
+        f"at {label_of(name)} counts on "
+        f"{phrases.get(count, f'{count} of {nodes} nodes')}"
         for name, count in sorted(found.items(), key=lambda item: -item[1])
     ]
     return f"The order {', the one '.join(ends)}."

@@ -1,7 +1,7 @@
 """Tracks the guided tour's current chapter, and starts the next one in the background.
 
-    async with telling(load_book(), folder, progress) as story:
-        await story.go(3)
+    async with running_story(load_book(), folder, progress) as story:
+        await story.go_to_chapter(3)
         story.state  # updated every second, and when a component fails or recovers
 
 An optional chapter starts no shop. It reuses the shop of the chapter before it.
@@ -13,18 +13,18 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.clients.interface import Progress
+from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.errors import BenchError
-from chandlery.bench.live.failures import Failures
+from chandlery.bench.live.failures import BackgroundErrors
 from chandlery.bench.teaching.story.chapters import Book
-from chandlery.bench.teaching.story.shops import OpenChapter
+from chandlery.bench.teaching.story.shops import RunningChapter
 
-# Seconds between updates of the page. The shorter `SOON_S` applies until every shop has
-# made its first sale.
-EVERY_S, SOON_S = 1.0, 0.25
+# Seconds between updates of the page. The shorter `FAST_REFRESH_S` applies until every
+# shop has made its first sale.
+REFRESH_INTERVAL_S, FAST_REFRESH_S = 1.0, 0.25
 # Seconds to wait after opening a chapter. The next chapter's shops then start in the
 # background.
-READ_S = 3.0
+READING_TIME_S = 3.0
 
 
 class Story:
@@ -32,156 +32,181 @@ class Story:
     next chapter's shops in advance.
     """
 
-    def __init__(self, book: Book, folder: Path, progress: Progress) -> None:
+    def __init__(self, book: Book, folder: Path, progress: ProgressCallback) -> None:
         self.book = book
-        self.at = 0
+        self.chapter_index = 0
         self.state: dict[str, Any] = {}
-        self.failures = Failures()
+        self.failures = BackgroundErrors()
         self._folder = folder
         self._progress = progress
-        self._running: dict[int, OpenChapter] = {}
+        self._running: dict[int, RunningChapter] = {}
         # The index of the chapter that currently holds the shop's orders. These orders
         # are copied when the next chapter opens.
-        self._keeper: int | None = None
-        self._turning: asyncio.Task[None] | None = None
+        self._order_source_index: int | None = None
+        self._switch_task: asyncio.Task[None] | None = None
         self._closing: set[asyncio.Task[None]] = set()
-        self._acts: list[str] = []
-        self._told = asyncio.Event()
-        self._hurry = asyncio.Event()
+        self._actions: list[str] = []
+        self._state_published = asyncio.Event()
+        self._refresh_requested = asyncio.Event()
         # This lock keeps the page's state from being published while a presenter's
         # action is being applied. A published state must list every action whose effect
         # it shows. Otherwise the replay of a recorded tour would get stuck.
-        self._acting = asyncio.Lock()
+        self._action_lock = asyncio.Lock()
 
-    async def go(self, number: int) -> None:
+    async def go_to_chapter(self, number: int) -> None:
         """Switch to a chapter, or raise BenchError if it does not exist."""
         if not 0 <= number < len(self.book.chapter):
             raise BenchError(f"there are chapters 0 to {len(self.book.chapter) - 1}")
-        self.at = number
-        self._acts.clear()
-        if self._turning is not None:
-            self._turning.cancel()
-        home = self.book.home_of(number)
-        self._start(home)
-        if not self._running[home].keeps_orders or home < (self._keeper or 0):
-            self._keeper = None
-        self._close_all_but(home, self.book.after(home), self._keeper)
-        self._turning = asyncio.create_task(self._turn(home))
-        self.failures.watch(self._turning, "Opening the chapter")
-        self._hurry.set()
+        self.chapter_index = number
+        self._actions.clear()
+        if self._switch_task is not None:
+            self._switch_task.cancel()
+        home = self.book.shop_chapter_index(number)
+        self._start_chapter(home)
+        if not self._running[home].keeps_orders or home < (
+            self._order_source_index or 0
+        ):
+            self._order_source_index = None
+        self._close_all_but(
+            home, self.book.next_main_chapter(home), self._order_source_index
+        )
+        self._switch_task = asyncio.create_task(self._switch_chapter(home))
+        self.failures.watch_task(self._switch_task, "Opening the chapter")
+        self._refresh_requested.set()
 
-    async def act(self, shop: int, part: str, action: str) -> int:
+    async def apply_action(self, shop: int, part: str, action: str) -> int:
         """Apply the presenter's action to a component of one of the displayed shops.
         Return the sequence number of that shop's current `Event`. Raises BenchError.
         """
-        async with self._acting:
-            at, shops = self.at, self._running[self.book.home_of(self.at)].shown
+        async with self._action_lock:
+            at, shops = (
+                self.chapter_index,
+                self._running[
+                    self.book.shop_chapter_index(self.chapter_index)
+                ].visible_shops,
+            )
             if not 0 <= shop < len(shops):
                 raise BenchError("this shop is not open yet")
             event = await shops[shop].act(part, action)
-            if at == self.at:
-                self._acts.append(f"{action} {shop} {part}")
+            if at == self.chapter_index:
+                self._actions.append(f"{action} {shop} {part}")
             await self._publish()
         return event
 
-    def open_shops(self) -> dict[str, list[str]]:
+    def open_shop_urls(self) -> dict[str, list[str]]:
         """Return the endpoint URLs of the displayed shops, keyed by backend ("central"
         or "chain").
         """
-        chapter = self._running.get(self.book.home_of(self.at))
-        shops = chapter.shops if chapter is not None and chapter.shown else ()
+        chapter = self._running.get(self.book.shop_chapter_index(self.chapter_index))
+        shops = chapter.shops if chapter is not None and chapter.visible_shops else ()
         descriptors = [shop.descriptor for shop in shops]
         return {one.world: [e.url for e in one.endpoints] for one in descriptors}
 
     async def next_state(self) -> dict[str, Any]:
         """Wait for the next update and return the new state."""
-        await self._told.wait()
+        await self._state_published.wait()
         return self.state
 
-    async def keep_telling(self) -> None:
+    async def refresh_periodically(self) -> None:
         """Refresh the state that the page displays, periodically until cancelled."""
         while True:
-            self._hurry.clear()
-            async with self._acting:
+            self._refresh_requested.clear()
+            async with self._action_lock:
                 await self._publish()
             sells = all(shop.get("sold", 1) for shop in self.state.get("shops", ()))
             with suppress(TimeoutError):
-                async with asyncio.timeout(EVERY_S if sells else SOON_S):
-                    await self._hurry.wait()
+                async with asyncio.timeout(
+                    REFRESH_INTERVAL_S if sells else FAST_REFRESH_S
+                ):
+                    await self._refresh_requested.wait()
 
     async def _publish(self) -> None:
         """Collect a new state for the page, and notify the listeners. If collecting
         fails, send the previous state again, with the error message added.
         """
-        state = self.state if self.state.get("at") == self.at else {"at": self.at}
-        with self.failures.caught("Updating the page"):
-            state = await self._look()
-        chapter = self._running.get(self.book.home_of(self.at))
-        failure = f"{self.failures.shown} {chapter.failures.shown if chapter else ''}"
+        state = (
+            self.state
+            if self.state.get("at") == self.chapter_index
+            else {"at": self.chapter_index}
+        )
+        with self.failures.catching("Updating the page"):
+            state = await self._collect_state()
+        chapter = self._running.get(self.book.shop_chapter_index(self.chapter_index))
+        failure = (
+            f"{self.failures.messages} {chapter.failures.messages if chapter else ''}"
+        )
         self.state = {**state, "failure": failure.strip()}
-        self._told.set()
-        self._told = asyncio.Event()
+        self._state_published.set()
+        self._state_published = asyncio.Event()
 
     async def close(self) -> None:
         """Stop every process of every chapter."""
-        if self._turning is not None:
-            self._turning.cancel()
+        if self._switch_task is not None:
+            self._switch_task.cancel()
         for number in list(self._running):
-            self._close(number)
+            self._close_chapter(number)
         if self._closing:
             await asyncio.wait(self._closing)
 
-    async def _turn(self, number: int) -> None:
+    async def _switch_chapter(self, number: int) -> None:
         """Open a chapter's shops, and then start those of the next chapter."""
         chapter = self._running[number]
-        before = None if self._keeper is None else self._running[self._keeper]
+        before = (
+            None
+            if self._order_source_index is None
+            else self._running[self._order_source_index]
+        )
         await chapter.open(before)
-        self._keeper = number if chapter.keeps_orders and not chapter.error else None
-        following = self.book.after(number)
-        self._close_all_but(number, following)
-        self._hurry.set()
-        await asyncio.sleep(READ_S)
-        self._start(following)
+        self._order_source_index = (
+            number if chapter.keeps_orders and not chapter.error else None
+        )
+        next_chapter = self.book.next_main_chapter(number)
+        self._close_all_but(number, next_chapter)
+        self._refresh_requested.set()
+        await asyncio.sleep(READING_TIME_S)
+        self._start_chapter(next_chapter)
 
-    def _start(self, number: int) -> None:
+    def _start_chapter(self, number: int) -> None:
         if number < len(self.book.chapter) and number not in self._running:
             chapter = self.book.chapter[number]
             folder = self._folder / f"{number + 1}-{chapter.name}"
-            told = self.book.chapter[number : self.book.after(number)]
-            cuts = any(one.action == "cut" for each in told for one in each.trial)
-            self._running[number] = OpenChapter(
-                chapter, folder, self._progress, cuts, self._hurry.set
+            chapters = self.book.chapter[number : self.book.next_main_chapter(number)]
+            cuts = any(one.action == "cut" for each in chapters for one in each.trial)
+            self._running[number] = RunningChapter(
+                chapter, folder, self._progress, cuts, self._refresh_requested.set
             )
 
     def _close_all_but(self, *numbers: int | None) -> None:
         for other in [n for n in self._running if n not in numbers]:
-            self._close(other)
+            self._close_chapter(other)
 
-    def _close(self, number: int) -> None:
+    def _close_chapter(self, number: int) -> None:
         task = asyncio.create_task(self._running.pop(number).close())
-        self.failures.watch(task, "Stopping a shop")
+        self.failures.watch_task(task, "Stopping a shop")
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
 
-    async def _look(self) -> dict[str, Any]:
-        home = self.book.home_of(self.at)
-        shown = self._running.get(home)
-        after = self._running.get(self.book.after(home))
+    async def _collect_state(self) -> dict[str, Any]:
+        home = self.book.shop_chapter_index(self.chapter_index)
+        current = self._running.get(home)
+        after = self._running.get(self.book.next_main_chapter(home))
         return {
-            "at": self.at,
+            "at": self.chapter_index,
             "is_next_ready": after is not None and after.is_ready,
-            "acts": [*self._acts],
-            **(await shown.state() if shown is not None else {}),
+            "acts": [*self._actions],
+            **(await current.state() if current is not None else {}),
         }
 
 
 @asynccontextmanager
-async def telling(book: Book, folder: Path, progress: Progress) -> AsyncIterator[Story]:
+async def running_story(
+    book: Book, folder: Path, progress: ProgressCallback
+) -> AsyncIterator[Story]:
     """Run a story from its first chapter, and stop all its shops afterwards."""
     story = Story(book, folder, progress)
-    await story.go(0)
-    task = asyncio.create_task(story.keep_telling())
-    story.failures.watch(task, "Telling the story")
+    await story.go_to_chapter(0)
+    task = asyncio.create_task(story.refresh_periodically())
+    story.failures.watch_task(task, "Telling the story")
     try:
         yield story
     finally:

@@ -17,17 +17,21 @@ from chandlery.bench.live.picture import label_of
 from chandlery.bench.results.descriptor import Descriptor
 from chandlery.bench.results.samples import NS_PER_MS, NS_PER_S, Record
 from chandlery.bench.running.session import SteadySession
-from chandlery.bench.teaching.lab.diagrams import FINAL, LogEntry, read_node_log
+from chandlery.bench.teaching.lab.diagrams import (
+    FINALIZED_LABEL,
+    LogEntry,
+    read_node_log,
+)
 
-NEWEST_BYTES = 100_000  # Only this many bytes at the end of each log are read.
-CLOCKS_DIFFER_S = 0.003
-SERVERS = ("server", "web")
-ENTRANCES = ("dns", "edge", "balancer")
-KEEPERS = ("database", "server")
+LOG_TAIL_BYTES = 100_000  # Only this many bytes at the end of each log are read.
+CLOCK_TOLERANCE_S = 0.003
+SERVER_ROLES = ("server", "web")
+ENTRY_ROLES = ("dns", "edge", "balancer")
+STORAGE_ROLES = ("database", "server")
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class TraceStep:
     """One component's step in a purchase, and its duration."""
 
     who: str
@@ -36,19 +40,21 @@ class Step:
 
 
 @dataclass(frozen=True, slots=True)
-class Way:
+class OrderTrace:
     """The trace of one purchase, from the request to the response."""
 
     order: str
     total_ms: float
-    steps: tuple[Step, ...]
+    steps: tuple[TraceStep, ...]
 
     def as_json(self) -> dict[str, Any]:
         """Return the trace as JSON data."""
         return asdict(self)
 
 
-def way_of(session: SteadySession, record: Record, primary: str | None) -> Way | None:
+def trace_order(
+    session: SteadySession, record: Record, primary: str | None
+) -> OrderTrace | None:
     """Return the steps that an order went through, or None if the order cannot be
     matched unambiguously to the logs.
     """
@@ -57,7 +63,7 @@ def way_of(session: SteadySession, record: Record, primary: str | None) -> Way |
     folder, descriptor = session.running.folder, session.descriptor
     if descriptor.world == "central":
         at_s = session.clock.wall_s
-        lines = list(_purchases(folder / "logs", descriptor))
+        lines = list(_purchase_log_lines(folder / "logs", descriptor))
         steps = steps_on_servers(descriptor, record, lines, at_s, primary)
     else:
         zero_ns = session.clock.start_ns
@@ -67,11 +73,17 @@ def way_of(session: SteadySession, record: Record, primary: str | None) -> Way |
             for block in blocks
             if block.get("final_ns") == record.final_ns + zero_ns
         ]
-        heard = _heard(folder, descriptor, zero_ns / NS_PER_S) if heights else []
-        steps = steps_on_chain(record, [e for e in heard if e.height == heights[0]])
+        entries = (
+            _recent_log_entries(folder, descriptor, zero_ns / NS_PER_S)
+            if heights
+            else []
+        )
+        steps = steps_on_chain(record, [e for e in entries if e.height == heights[0]])
     if not steps:
         return None
-    return Way(record.order, _ms(record.final_ns - record.sent_ns), tuple(steps))
+    return OrderTrace(
+        record.order, _to_ms(record.final_ns - record.sent_ns), tuple(steps)
+    )
 
 
 def steps_on_servers(
@@ -80,7 +92,7 @@ def steps_on_servers(
     lines: Sequence[Mapping[str, Any]],
     wall_s: float,
     primary: str | None,
-) -> list[Step]:
+) -> list[TraceStep]:
     """Return an order's steps through a centralized shop, from the web server's log
     line for that order. Return an empty list unless exactly one line matches.
 
@@ -92,47 +104,55 @@ def steps_on_servers(
     fitting = [
         line
         for line in lines
-        if sent_s - CLOCKS_DIFFER_S <= line["at"] - line["ms"] / 1000
-        if line["at"] <= final_s + CLOCKS_DIFFER_S
+        if sent_s - CLOCK_TOLERANCE_S <= line["at"] - line["ms"] / 1000
+        if line["at"] <= final_s + CLOCK_TOLERANCE_S
     ]
     if len(fitting) != 1:
         return []
     (line,) = fitting
-    total_ms = _ms(record.final_ns - record.sent_ns)
+    total_ms = _to_ms(record.final_ns - record.sent_ns)
     roles = {part.name: part.role for part in descriptor.components}
-    doors = [role for role in ENTRANCES if role in roles.values() and role != "dns"]
-    keeper = primary or next(n for n, role in roles.items() if role in KEEPERS)
-    through = " and ".join(f"the {role}" for role in doors)
-    copies = sum(role == "database" for role in roles.values()) > 1
-    disk = "writes the order to its disk" + (", and so does a copy" if copies else "")
+    entry_roles = [
+        role for role in ENTRY_ROLES if role in roles.values() and role != "dns"
+    ]
+    storage_name = primary or next(
+        n for n, role in roles.items() if role in STORAGE_ROLES
+    )
+    route_text = " and ".join(f"the {role}" for role in entry_roles)
+    database_count = sum(role == "database" for role in roles.values()) > 1
+    disk = "writes the order to its disk" + (
+        ", and so does a copy" if database_count else ""
+    )
     return [
-        Step(
+        TraceStep(
             "The round trip",
-            f"passes through {through}"
-            if doors
+            f"passes through {route_text}"
+            if entry_roles
             else "is short, because it all runs on one machine",
             max(0.0, total_ms - line["ms"]),
         ),
-        Step(
+        TraceStep(
             label_of(str(line["server"])),
             "recognizes the shopper and checks price and stock",
             line["ms"] - line["database_ms"],
         ),
-        Step(
-            label_of(keeper) if keeper != line["server"] else "Its database",
+        TraceStep(
+            label_of(storage_name)
+            if storage_name != line["server"]
+            else "Its database",
             disk,
             line["database_ms"],
         ),
     ]
 
 
-def steps_on_chain(record: Record, heard: Sequence[LogEntry]) -> list[Step]:
+def steps_on_chain(record: Record, heard: Sequence[LogEntry]) -> list[TraceStep]:
     """Return an order's steps through a blockchain shop.
 
     The steps' durations are computed from two times in the nodes' logs: the proposal of
     the order's block, and the block's first finalization.
     """
-    final_s = min((e.at_s for e in heard if e.what == FINAL), default=None)
+    final_s = min((e.at_s for e in heard if e.what == FINALIZED_LABEL), default=None)
     if final_s is None or record.accepted_ns is None:
         return []
     accepted_s = record.accepted_ns / NS_PER_S
@@ -140,22 +160,22 @@ def steps_on_chain(record: Record, heard: Sequence[LogEntry]) -> list[Step]:
     # The logs list only proposals that were received from a peer. On a chain with a
     # single validator, `proposals` is therefore empty.
     checks = "checks the shopper's signature"
-    checked_ms = _ms(record.accepted_ns - record.sent_ns)
+    checked_ms = _to_ms(record.accepted_ns - record.sent_ns)
     steps = (
-        [Step("A node", f"{checks} and tells the others", checked_ms)]
+        [TraceStep("A node", f"{checks} and tells the others", checked_ms)]
         if proposals
-        else [Step("The node", checks, checked_ms)]
+        else [TraceStep("The node", checks, checked_ms)]
     )
     if proposals:
         last = max(proposals, key=lambda entry: entry.round)
         proposed_s = min(e.at_s for e in proposals if e.round == last.round)
         steps += [
-            Step(
+            TraceStep(
                 label_of(last.peer or ""),
                 "takes its turn and proposes a block",
                 max(0.0, proposed_s - accepted_s) * 1000,
             ),
-            Step(
+            TraceStep(
                 "The nodes",
                 "check and sign it; three of four are enough",
                 max(0.0, final_s - max(proposed_s, accepted_s)) * 1000,
@@ -163,26 +183,28 @@ def steps_on_chain(record: Record, heard: Sequence[LogEntry]) -> list[Step]:
         ]
     else:
         wait_ms = max(0.0, final_s - accepted_s) * 1000
-        steps.append(Step("It", "makes a block and signs it alone", wait_ms))
+        steps.append(TraceStep("It", "makes a block and signs it alone", wait_ms))
     told_s = record.final_ns / NS_PER_S - max(final_s, accepted_s)
     return [
         *steps,
-        Step("The shopper", "hears that the order is final", max(0.0, told_s) * 1000),
+        TraceStep(
+            "The shopper", "hears that the order is final", max(0.0, told_s) * 1000
+        ),
     ]
 
 
-def _ms(nanoseconds: int) -> float:
+def _to_ms(nanoseconds: int) -> float:
     return nanoseconds / NS_PER_MS
 
 
-def _purchases(logs: Path, descriptor: Descriptor) -> Iterator[dict[str, Any]]:
+def _purchase_log_lines(logs: Path, descriptor: Descriptor) -> Iterator[dict[str, Any]]:
     """Yield the servers' latest log lines about successful purchases."""
     for part in descriptor.components:
         path = logs / f"{part.name}.log"
-        if part.role not in SERVERS or not path.is_file():
+        if part.role not in SERVER_ROLES or not path.is_file():
             continue
         with path.open("rb") as file:
-            if file.seek(max(0, path.stat().st_size - NEWEST_BYTES)):
+            if file.seek(max(0, path.stat().st_size - LOG_TAIL_BYTES)):
                 # Skip the first line, because the seek may have landed in the middle of
                 # it.
                 file.readline()
@@ -190,16 +212,18 @@ def _purchases(logs: Path, descriptor: Descriptor) -> Iterator[dict[str, Any]]:
                 if b'"database_ms"' not in line:
                     continue
                 try:
-                    found = orjson.loads(line[line.index(b"{") :])
+                    entry = orjson.loads(line[line.index(b"{") :])
                 except ValueError:
                     # The line is incomplete: the server is still writing it, or was
                     # killed.
                     continue
-                if found["status"] == 201:
-                    yield found
+                if entry["status"] == 201:
+                    yield entry
 
 
-def _heard(folder: Path, descriptor: Descriptor, zero_s: float) -> list[LogEntry]:
+def _recent_log_entries(
+    folder: Path, descriptor: Descriptor, zero_s: float
+) -> list[LogEntry]:
     """Return the latest event log entries of all nodes."""
     names = {
         (part.address or "").lower().removeprefix("0x"): part.name
@@ -213,6 +237,6 @@ def _heard(folder: Path, descriptor: Descriptor, zero_s: float) -> list[LogEntry
             part.name,
             names,
             zero_s,
-            NEWEST_BYTES,
+            LOG_TAIL_BYTES,
         )
     ]

@@ -16,8 +16,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from chandlery.common.documents import Unreadable, cache_folder, read_json, read_toml
-from chandlery.node.devchain.sources.files import installed, is_newer, save_cached
+from chandlery.common.documents import (
+    UnreadableInputError,
+    cache_folder,
+    read_json,
+    read_toml,
+)
+from chandlery.node.devchain.sources.files import (
+    is_newer,
+    npm_package_paths,
+    save_cached,
+)
 from chandlery.node.devchain.sources.source_map import SourcesError
 
 FOUNDRY_CONFIG = "foundry.toml"
@@ -48,13 +57,13 @@ class BuildTool:
         # forge's npm wrapper exits with 0 even if the build has failed.
         if any(line.startswith("Error:") for line in errors.splitlines()):
             raise SourcesError(f"`{self.title}` failed:\n{errors.strip()}")
-        save_cached(self._record, self._settings())
+        save_cached(self._record_path, self._settings())
 
     def is_reconfigured(self, artifact: Path) -> bool:
         """Return whether the settings may have changed since `artifact` was built."""
         try:
-            return bool(read_json(self._record) != self._settings())
-        except Unreadable:  # Only the user has built this project so far.
+            return bool(read_json(self._record_path) != self._settings())
+        except UnreadableInputError:  # Only the user has built this project so far.
             return any(is_newer(file, artifact) for file in self.configuration)
 
     @contextlib.contextmanager
@@ -67,7 +76,7 @@ class BuildTool:
             yield
 
     @property
-    def _record(self) -> Path:
+    def _record_path(self) -> Path:
         name = hashlib.sha256(bytes(self.output.absolute())).hexdigest()[:32]
         return cache_folder("builds") / f"{name}.json"
 
@@ -80,31 +89,31 @@ def build_tools(root: Path) -> list[BuildTool]:
     """Return the project's installed build tool, or else all that it is set up for."""
     tools = []
     if (root / FOUNDRY_CONFIG).is_file():
-        files = _existing(root, (FOUNDRY_CONFIG, REMAPPINGS))
+        files = _existing_files(root, (FOUNDRY_CONFIG, REMAPPINGS))
         forge = find_program(root, "forge") or shutil.which(
             Path.home() / ".foundry/bin/forge"
         )
         output = root / str(foundry_settings(root).get("out", "out"))
         tools.append(BuildTool(root, "forge build", forge, files, output))
-    if files := _existing(root, HARDHAT_CONFIGS):
+    if files := _existing_files(root, HARDHAT_CONFIGS):
         hardhat, output = find_program(root, "hardhat"), root / "artifacts"
         tools.append(BuildTool(root, "npx hardhat compile", hardhat, files, output))
     return [tool for tool in tools if tool.program][:1] or tools
 
 
-def _existing(root: Path, names: Sequence[str]) -> list[Path]:
+def _existing_files(root: Path, names: Sequence[str]) -> list[Path]:
     return [root / name for name in names if (root / name).is_file()]
 
 
 def find_program(root: Path, name: str) -> str | None:
     """Find a program in the project's npm packages, on PATH or beside Python."""
     folders = [
-        *installed(root, ".bin"),
+        *npm_package_paths(root, ".bin"),
         *os.get_exec_path(),
         Path(sys.executable).parent,
     ]
-    found = shutil.which(name, path=os.pathsep.join(map(str, folders)))
-    return found and os.path.abspath(found)
+    program_path = shutil.which(name, path=os.pathsep.join(map(str, folders)))
+    return program_path and os.path.abspath(program_path)
 
 
 def _profile() -> str:
@@ -119,7 +128,7 @@ def foundry_settings(root: Path) -> dict[str, Any]:
     try:
         profiles = read_toml(file).get("profile", {})
         settings = {**profiles.get("default", {}), **profiles.get(_profile(), {})}
-    except (Unreadable, ValueError, TypeError, AttributeError) as error:
+    except (UnreadableInputError, ValueError, TypeError, AttributeError) as error:
         raise SourcesError(f"{file} cannot be read: {error}") from None
     return {name.replace("-", "_"): value for name, value in settings.items()}
 
@@ -137,7 +146,7 @@ def run_compiler(
         stdin.write(given.encode())
         stdin.seek(0)
         try:
-            ended = subprocess.run(
+            completed = subprocess.run(
                 command,
                 cwd=root,
                 stdin=stdin,
@@ -149,7 +158,7 @@ def run_compiler(
             raise SourcesError(f"{title} failed: {error}") from None
         stdout.seek(0)
         output = stdout.read().decode(errors="replace")
-    errors = ended.stderr.decode(errors="replace")
-    if ended.returncode:
+    errors = completed.stderr.decode(errors="replace")
+    if completed.returncode:
         raise SourcesError(f"{title} failed:\n{output}{errors}".strip())
     return output, errors

@@ -22,7 +22,7 @@ CLOCK_TICK_NS = 20_000_000
 Revision: TypeAlias = tuple[int, ...]
 
 
-def revision_of(path: Path | str) -> Revision:
+def file_revision(path: Path | str) -> Revision:
     """Return a cache key that changes whenever a file or a folder's listing does."""
     try:
         status = os.stat(path)
@@ -47,13 +47,15 @@ class FileIndex:
 
     def refresh(self) -> "FileIndex":
         """List the files again if any was added or removed. Return the index."""
-        known = self._folders.items()
-        if known and all(revision_of(folder) == then for folder, then in known):
+        cached_folders = self._folders.items()
+        if cached_folders and all(
+            file_revision(folder) == then for folder, then in cached_folders
+        ):
             return self
         revisions, count = {}, 0
         files: dict[str, list[Path]] = {kind: [] for kind in KINDS}
         for folder, folders, names in os.walk(self._root):
-            revisions[folder] = revision_of(folder)
+            revisions[folder] = file_revision(folder)
             folders[:] = sorted(
                 at for at in folders if at[0] != "." and at not in IGNORED_FOLDERS
             )
@@ -67,18 +69,18 @@ class FileIndex:
         return self
 
 
-def installed(root: Path, name: str) -> Iterator[Path]:
+def npm_package_paths(root: Path, name: str) -> Iterator[Path]:
     """Yield the paths of `name` in the npm packages of `root` and of its parents."""
     for folder in (root.absolute(), *root.absolute().parents):
         if (path := folder / PACKAGES / name).exists():
             yield path
 
 
-def package_of(file: Path) -> Path | None:
+def containing_package(file: Path) -> Path | None:
     """Return the folder of the npm package that contains `file`, if there is one."""
     for folder in file.parents:
-        above = folder.parent
-        if (above.parent if above.name.startswith("@") else above).name == PACKAGES:
+        parent = folder.parent
+        if (parent.parent if parent.name.startswith("@") else parent).name == PACKAGES:
             return folder
     return None
 
@@ -93,7 +95,7 @@ def is_newer(source: Path, output: Path) -> bool:
         return False
     if source.stat().st_mtime_ns <= output.stat().st_mtime_ns:
         return False
-    revisions = revision_of(source) + revision_of(output)
+    revisions = file_revision(source) + file_revision(output)
     return not _is_committed_with(source.absolute(), output.absolute(), revisions)
 
 
@@ -101,8 +103,8 @@ def is_newer(source: Path, output: Path) -> bool:
 def _is_committed_with(source: Path, output: Path, _revisions: Revision) -> bool:
     """Return whether both files are as they were in the last commit of `output`."""
 
-    def git(*words: str | Path) -> "subprocess.CompletedProcess[str]":
-        command = ["git", "-C", output.parent, *words]
+    def git(*git_args: str | Path) -> "subprocess.CompletedProcess[str]":
+        command = ["git", "-C", output.parent, *git_args]
         return subprocess.run(list(map(str, command)), capture_output=True, text=True)
 
     if not shutil.which("git") or git("ls-files", "--error-unmatch", source).returncode:
@@ -118,6 +120,6 @@ def save_cached(path: Path, content: Mapping[str, Any]) -> None:
     """Write a cache entry atomically, or skip it if the folder is not writable."""
     with contextlib.suppress(OSError):
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        beside = path.with_name(f"{path.name}.{os.getpid()}")
-        beside.write_text(json.dumps(content))
-        beside.replace(path)
+        temp_path = path.with_name(f"{path.name}.{os.getpid()}")
+        temp_path.write_text(json.dumps(content))
+        temp_path.replace(path)

@@ -11,18 +11,24 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
-from chandlery.common.documents import Unreadable, read_bytes, read_text
+from chandlery.common.documents import UnreadableInputError, read_bytes, read_text
 from chandlery.node.devchain.sources.build_tools import REMAPPINGS, foundry_settings
-from chandlery.node.devchain.sources.files import Revision, installed, revision_of
+from chandlery.node.devchain.sources.files import (
+    Revision,
+    file_revision,
+    npm_package_paths,
+)
 from chandlery.node.devchain.sources.source_map import SourcesError
 
-STRING = r""""(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*'"""
-COMMENT = re.compile(rf"({STRING})|//[^\n]*|/\*.*?\*/", re.DOTALL)
-STATEMENT = re.compile(
-    rf"""{STRING}|\bimport\b[^;"']*(?P<path>{STRING})"""
+STRING_PATTERN = r""""(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*'"""
+COMMENT_PATTERN = re.compile(rf"({STRING_PATTERN})|//[^\n]*|/\*.*?\*/", re.DOTALL)
+STATEMENT_PATTERN = re.compile(
+    rf"""{STRING_PATTERN}|\bimport\b[^;"']*(?P<path>{STRING_PATTERN})"""
     r"|\b(?P<kind>abstract\s+contract|contract|library|interface)\s+(?P<name>[\w$]+)"
 )
-REMAPPING = re.compile(r"(?:(?P<context>[^:=]*):)?(?P<prefix>[^=]+)=(?P<target>.*)")
+REMAPPING_PATTERN = re.compile(
+    r"(?:(?P<context>[^:=]*):)?(?P<prefix>[^=]+)=(?P<target>.*)"
+)
 MAX_CACHED_FILES = 10_000
 
 
@@ -37,7 +43,7 @@ class SolidityFile(NamedTuple):
 
 def read_solidity(path: Path) -> SolidityFile:
     """Scan a source file. A missing file is empty. Raises SourcesError."""
-    revision = revision_of(path)
+    revision = file_revision(path)
     return _scan(path.absolute(), revision) if revision else SolidityFile("", [], {})
 
 
@@ -45,38 +51,40 @@ def read_solidity(path: Path) -> SolidityFile:
 def _scan(path: Path, _revision: Revision) -> SolidityFile:
     try:
         raw = read_bytes(path)
-    except Unreadable as error:
+    except UnreadableInputError as error:
         raise SourcesError(str(error)) from None
     if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         text = raw.decode("utf-16", errors="replace")
     else:
         text = raw.decode("utf-8-sig", errors="surrogateescape")
-    found = list(STATEMENT.finditer(COMMENT.sub(lambda at: at[1] or " ", text)))
+    statements = list(
+        STATEMENT_PATTERN.finditer(COMMENT_PATTERN.sub(lambda at: at[1] or " ", text))
+    )
     return SolidityFile(
         text.replace("\r\n", "\n"),
-        [at["path"][1:-1] for at in found if at["path"]],
+        [at["path"][1:-1] for at in statements if at["path"]],
         {
             at["name"]: at["kind"] in ("contract", "library")
-            for at in found
+            for at in statements
             if at["name"]
         },
     )
 
 
-class Imports:
+class ImportResolver:
     """Resolves import paths in the project, its `lib` folder and its npm packages."""
 
     def __init__(self, root: Path) -> None:
         """Read the project's remappings. Raises SourcesError."""
         self._root = root
-        self.remappings = [*self._automatic(), *self._configured()]
+        self.remappings = [*self._inferred_remappings(), *self._configured_remappings()]
         self._rules = []
         for text in self.remappings:
-            if (rule := REMAPPING.fullmatch(text)) is None:
+            if (rule := REMAPPING_PATTERN.fullmatch(text)) is None:
                 raise SourcesError(f"the remapping {text!r} must be PREFIX=FOLDER")
             self._rules.append(rule.groups(""))
 
-    def _automatic(self) -> Iterator[str]:
+    def _inferred_remappings(self) -> Iterator[str]:
         """Yield the remappings of the dependencies in `lib`, as forge infers them."""
         for folder in sorted(self._root.glob("lib/*/")):
             base = f"lib/{folder.name}/"
@@ -85,9 +93,9 @@ class Imports:
             if not (self._root / folder.name).exists():
                 yield f"{folder.name}/={base}{'src/' * (folder / 'src').is_dir()}"
 
-    def _configured(self) -> Iterator[str]:
-        listed = foundry_settings(self._root).get("remappings", ())
-        for text in (*map(str, listed), *_lines(self._root / REMAPPINGS)):
+    def _configured_remappings(self) -> Iterator[str]:
+        remappings = foundry_settings(self._root).get("remappings", ())
+        for text in (*map(str, remappings), *_lines(self._root / REMAPPINGS)):
             # forge adds a slash that only one side of a remapping has.
             prefix, equals, target = map(str.strip, text.partition("="))
             if target and "/" in (prefix[-1:], target[-1:]):
@@ -98,32 +106,36 @@ class Imports:
         """Return solc's name for the file that `importer` imports as `path`."""
         if path.startswith(("./", "../")):
             path = posixpath.normpath(posixpath.join(posixpath.dirname(importer), path))
-        fitting = [
+        remappings = [
             (len(context), len(prefix), position, target + path.removeprefix(prefix))
             for position, (context, prefix, target) in enumerate(self._rules)
             if importer.startswith(context) and path.startswith(prefix)
         ]
-        return max(fitting)[-1] if fitting else path
+        return max(remappings)[-1] if remappings else path
 
     def locate(self, name: str) -> Path | None:
         """Return the file that solc calls `name`, or None if it does not exist."""
-        own = self._root / name
-        return own if own.is_file() else next(installed(self._root, name), None)
+        local_path = self._root / name
+        return (
+            local_path
+            if local_path.is_file()
+            else next(npm_package_paths(self._root, name), None)
+        )
 
-    def closure(self, names: Iterable[str]) -> dict[str, SolidityFile]:
+    def transitive_imports(self, names: Iterable[str]) -> dict[str, SolidityFile]:
         """Return these files and all that they import. solc reports missing files."""
-        found, waiting = {}, list(names)
+        sources, waiting = {}, list(names)
         while waiting:
             name = waiting.pop()
-            if name not in found and (path := self.locate(name)):
-                found[name] = file = read_solidity(path)
+            if name not in sources and (path := self.locate(name)):
+                sources[name] = file = read_solidity(path)
                 waiting += (self.resolve(each, name) for each in file.imports)
-        return dict(sorted(found.items()))
+        return dict(sorted(sources.items()))
 
 
 def _lines(file: Path) -> list[str]:
     try:
         lines = read_text(file).splitlines() if file.is_file() else []
-    except Unreadable as error:
+    except UnreadableInputError as error:
         raise SourcesError(str(error)) from None
     return [line for line in map(str.strip, lines) if line and not line.startswith("#")]

@@ -1,6 +1,6 @@
 """Decodes calls, return values, events and errors with the ABI of a contract.
 
-    interface = Interface(abi)
+    interface = AbiDecoder(abi)
     interface.call(data)  # "buy(candle=3, amount=2)"
 
 Decoded strings are untrusted, so terminal control characters in them are escaped.
@@ -18,16 +18,16 @@ MAX_SHOWN_BYTES = 64
 MAX_SHOWN_CHARACTERS = 200
 
 Abi = Sequence[Mapping[str, Any]]
-Name = Callable[[Address], str]
+AddressNamer = Callable[[Address], str]
 """A function that returns the display name of an address."""
 
 
-class Value(NamedTuple):
+class AbiParameter(NamedTuple):
     """An ABI parameter: its canonical type, its name and any tuple components."""
 
     kind: str
     name: str
-    parts: "tuple[Value, ...]"
+    parts: "tuple[AbiParameter, ...]"
     is_indexed: bool = False
 
 
@@ -35,14 +35,14 @@ class AbiEntry(NamedTuple):
     """A function, event or error."""
 
     name: str
-    inputs: tuple[Value, ...]
-    outputs: tuple[Value, ...]
+    inputs: tuple[AbiParameter, ...]
+    outputs: tuple[AbiParameter, ...]
 
     @classmethod
-    def of(cls, item: Mapping[str, Any]) -> "AbiEntry":
+    def from_json(cls, item: Mapping[str, Any]) -> "AbiEntry":
         """Parse one item of a JSON ABI."""
         inputs, outputs = (
-            _values(item.get(key) or ()) for key in ("inputs", "outputs")
+            _parse_parameters(item.get(key) or ()) for key in ("inputs", "outputs")
         )
         return cls(str(item.get("name", "")), inputs, outputs)
 
@@ -52,14 +52,14 @@ class AbiEntry(NamedTuple):
         return f"{self.name}({','.join(value.kind for value in self.inputs)})"
 
 
-class Interface:
+class AbiDecoder:
     """A decoder for one or more merged ABIs. If several ABI entries have the same
     selector, the first entry is used.
     """
 
-    def __init__(self, abi: Abi, name: Name = to_checksum_address) -> None:
+    def __init__(self, abi: Abi, name: AddressNamer = to_checksum_address) -> None:
         self._name = name
-        self.constructor: tuple[Value, ...] = ()
+        self.constructor: tuple[AbiParameter, ...] = ()
         self.functions: dict[bytes, AbiEntry] = {}
         self._errors: dict[bytes, AbiEntry] = {}
         self._events: dict[tuple[bytes, int], AbiEntry] = {}
@@ -68,25 +68,25 @@ class Interface:
 
     def _add(self, item: Mapping[str, Any]) -> None:
         kind = item.get("type", "function")
-        inputs = _values(item.get("inputs", ()))
+        inputs = _parse_parameters(item.get("inputs", ()))
         if kind == "constructor":
             self.constructor = inputs
             return
         if kind not in ("function", "event", "error"):
             return
-        entry = AbiEntry.of(item)
+        entry = AbiEntry.from_json(item)
         digest = keccak256(entry.signature.encode())
         if kind == "event":
             topics = sum(value.is_indexed for value in inputs)
             self._events.setdefault((digest, topics), entry)
         else:
-            found = self.functions if kind == "function" else self._errors
-            found.setdefault(digest[:SELECTOR_BYTES], entry)
+            table = self.functions if kind == "function" else self._errors
+            table.setdefault(digest[:SELECTOR_BYTES], entry)
 
     def call(self, data: bytes) -> str | None:
         """Format call data as a function with its arguments; None if it is unknown."""
         entry = self.functions.get(data[:SELECTOR_BYTES])
-        return self._shown(entry, data[SELECTOR_BYTES:])
+        return self._format_entry(entry, data[SELECTOR_BYTES:])
 
     def answer(self, data: bytes, output: bytes) -> str | None:
         """Format `output`, the return data of the call whose call data is `data`.
@@ -94,12 +94,12 @@ class Interface:
         Return None if the called function is unknown.
         """
         entry = self.functions.get(data[:SELECTOR_BYTES])
-        return None if entry is None else self.values(entry.outputs, output)
+        return None if entry is None else self.format_values(entry.outputs, output)
 
     def error(self, output: bytes) -> str | None:
         """Format a custom error with its arguments; None if it is unknown."""
         entry = self._errors.get(output[:SELECTOR_BYTES])
-        return self._shown(entry, output[SELECTOR_BYTES:])
+        return self._format_entry(entry, output[SELECTOR_BYTES:])
 
     def error_entry(self, output: bytes) -> AbiEntry | None:
         """Return the custom error whose selector `output` starts with, if any."""
@@ -108,62 +108,68 @@ class Interface:
     def error_parts(self, output: bytes) -> tuple[str, Sequence[Any]] | None:
         """Return a custom error's name and arguments, or None if it is unknown."""
         entry = self._errors.get(output[:SELECTOR_BYTES])
-        found = _decode(entry.inputs, output[SELECTOR_BYTES:]) if entry else None
-        return None if entry is None or found is None else (entry.name, found)
+        decoded = _decode(entry.inputs, output[SELECTOR_BYTES:]) if entry else None
+        return None if entry is None or decoded is None else (entry.name, decoded)
 
     def event(self, topics: Sequence[bytes], data: bytes) -> str | None:
         """Format an event with its arguments; None if it is unknown."""
         entry = self._events.get((topics[0], len(topics) - 1)) if topics else None
         if entry is None:
             return None
-        plain = [value for value in entry.inputs if not value.is_indexed]
-        rest, words = _decode(plain, data), iter(topics[1:])
+        unindexed = [value for value in entry.inputs if not value.is_indexed]
+        rest, indexed_topics = _decode(unindexed, data), iter(topics[1:])
         if rest is None:
             return None
-        found = iter(rest)
-        shown = [
-            self._indexed(value, next(words))
+        data_values = iter(rest)
+        arguments = [
+            self._format_indexed(value, next(indexed_topics))
             if value.is_indexed
-            else self._text(value, next(found))
+            else self._format_item(value, next(data_values))
             for value in entry.inputs
         ]
-        return f"{entry.name}({_named(entry.inputs, shown)})"
+        return f"{entry.name}({_join_named_values(entry.inputs, arguments)})"
 
-    def values(self, kinds: Sequence[Value], data: bytes) -> str | None:
+    def format_values(self, kinds: Sequence[AbiParameter], data: bytes) -> str | None:
         """Format ABI-encoded values with their names; None if they do not decode."""
-        found = _decode(kinds, data)
-        if found is None:
+        decoded = _decode(kinds, data)
+        if decoded is None:
             return None
         texts = [
-            self._text(kind, item) for kind, item in zip(kinds, found, strict=True)
+            self._format_item(kind, item)
+            for kind, item in zip(kinds, decoded, strict=True)
         ]
-        return _named(kinds, texts)
+        return _join_named_values(kinds, texts)
 
-    def _shown(self, entry: AbiEntry | None, data: bytes) -> str | None:
-        values = None if entry is None else self.values(entry.inputs, data)
+    def _format_entry(self, entry: AbiEntry | None, data: bytes) -> str | None:
+        values = None if entry is None else self.format_values(entry.inputs, data)
         return None if entry is None or values is None else f"{entry.name}({values})"
 
-    def _indexed(self, value: Value, word: bytes) -> str:
+    def _format_indexed(self, value: AbiParameter, word: bytes) -> str:
         """Format an indexed event argument. Strings, bytes, arrays and structs appear
         as a hash, because the log stores only their hash.
         """
         is_hashed = value.kind in ("string", "bytes") or value.kind[-1] in ")]"
-        found = None if is_hashed else _decode([value], word)
-        return f"0x{word.hex()}" if found is None else self._text(value, found[0])
+        decoded = None if is_hashed else _decode([value], word)
+        return (
+            f"0x{word.hex()}"
+            if decoded is None
+            else self._format_item(value, decoded[0])
+        )
 
-    def _text(self, value: Value, item: Any) -> str:
+    def _format_item(self, value: AbiParameter, item: Any) -> str:
         if value.kind.endswith("]"):
             inner = value._replace(kind=value.kind[: value.kind.rindex("[")])
-            return f"[{', '.join(self._text(inner, part) for part in item)}]"
+            return f"[{', '.join(self._format_item(inner, part) for part in item)}]"
         if value.parts:
             pairs = zip(value.parts, item, strict=True)
-            return f"({_named(value.parts, [self._text(*pair) for pair in pairs])})"
+            members = [self._format_item(*pair) for pair in pairs]
+            return f"({_join_named_values(value.parts, members)})"
         if value.kind == "address":
-            return self._name(address_of(item))
-        return shown(item)
+            return self._name(parse_address(item))
+        return format_value(item)
 
 
-def shown(item: object) -> str:
+def format_value(item: object) -> str:
     """Format a number, boolean, string or bytes value on one short line."""
     if isinstance(item, bytes):
         if len(item) <= MAX_SHOWN_BYTES:
@@ -172,12 +178,12 @@ def shown(item: object) -> str:
     if isinstance(item, bool):
         return str(item).lower()
     if isinstance(item, str):
-        more = "..." if len(item) > MAX_SHOWN_CHARACTERS else ""
-        return f'"{printable(item[:MAX_SHOWN_CHARACTERS])}{more}"'
+        ellipsis = "..." if len(item) > MAX_SHOWN_CHARACTERS else ""
+        return f'"{escape_control_characters(item[:MAX_SHOWN_CHARACTERS])}{ellipsis}"'
     return str(item)
 
 
-def printable(text: str) -> str:
+def escape_control_characters(text: str) -> str:
     """Escape the terminal control and text direction characters in untrusted text."""
     return "".join(
         char if char.isprintable() else char.encode("unicode_escape").decode()
@@ -185,23 +191,25 @@ def printable(text: str) -> str:
     )
 
 
-def address_of(text: str) -> Address:
+def parse_address(text: str) -> Address:
     """Parse a hex address from a node's response."""
     return Address(bytes.fromhex(text.removeprefix("0x")))
 
 
-def _values(items: Iterable[Mapping[str, Any]]) -> tuple[Value, ...]:
-    return tuple(map(_value, items))
+def _parse_parameters(items: Iterable[Mapping[str, Any]]) -> tuple[AbiParameter, ...]:
+    return tuple(map(_parse_parameter, items))
 
 
-def _value(item: Mapping[str, Any]) -> Value:
-    kind, parts = str(item["type"]), _values(item.get("components", ()))
+def _parse_parameter(item: Mapping[str, Any]) -> AbiParameter:
+    kind, parts = str(item["type"]), _parse_parameters(item.get("components", ()))
     if kind.startswith("tuple"):
         kind = f"({','.join(part.kind for part in parts)}){kind[len('tuple') :]}"
-    return Value(kind, str(item.get("name", "")), parts, bool(item.get("indexed")))
+    return AbiParameter(
+        kind, str(item.get("name", "")), parts, bool(item.get("indexed"))
+    )
 
 
-def _decode(kinds: Sequence[Value], data: bytes) -> Sequence[Any] | None:
+def _decode(kinds: Sequence[AbiParameter], data: bytes) -> Sequence[Any] | None:
     from eth_abi.abi import decode  # eth_abi is slow to import.
     from eth_abi.exceptions import DecodingError, ParseError
 
@@ -211,7 +219,7 @@ def _decode(kinds: Sequence[Value], data: bytes) -> Sequence[Any] | None:
         return None
 
 
-def _named(kinds: Sequence[Value], texts: Sequence[str]) -> str:
+def _join_named_values(kinds: Sequence[AbiParameter], texts: Sequence[str]) -> str:
     pairs = zip(kinds, texts, strict=True)
     return ", ".join(
         f"{kind.name}={text}" if kind.name else text for kind, text in pairs

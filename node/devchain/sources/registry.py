@@ -10,9 +10,9 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from chandlery.common.documents import Unreadable, read_json
-from chandlery.common.showing import shown_error
-from chandlery.node.devchain.sources.interfaces import SELECTOR_BYTES, Interface
+from chandlery.common.documents import UnreadableInputError, read_json
+from chandlery.common.showing import format_redacted_error
+from chandlery.node.devchain.sources.interfaces import SELECTOR_BYTES, AbiDecoder
 from chandlery.node.devchain.sources.solidity import (
     MAX_DEPTH,
     MAX_FILE_BYTES,
@@ -22,7 +22,7 @@ from chandlery.node.devchain.sources.solidity import (
     solidity_contracts,
 )
 from chandlery.node.devchain.sources.source_map import (
-    Compiled,
+    CompiledContract,
     SourceMap,
     SourcesError,
 )
@@ -30,18 +30,18 @@ from chandlery.node.devchain.sources.vyper import (
     interface_only,
     vyper_contracts,
 )
-from chandlery.node.execution.calls import ERROR, PANIC
+from chandlery.node.execution.calls import ERROR_SELECTOR, PANIC_SELECTOR
 
-LAST_STEPS = 1000
+MAX_SEARCHED_STEPS = 1000
 """Maximum number of executed instructions to search for a failure's source line. The
 search goes backward from the failure.
 """
-KNOWN_CODES = 1_000
+CODE_CACHE_SIZE = 1_000
 INDEX_FILE_KEYS = frozenset({"source_id_to_path", "buildInfo"})
 """Keys that mark Foundry's and Hardhat's index files, which are not artifacts."""
 MAX_ARTIFACTS = 20_000
 """Maximum number of JSON files in a folder of artifacts."""
-HOW = (
+ARTIFACT_HINT = (
     "create one with `vyper -f combined_json CONTRACT.vy -o FILE` or `solc "
     "--standard-json`, or pass the output folder of Hardhat (artifacts) or Foundry "
     "(out)"
@@ -52,17 +52,17 @@ class Sources:
     """The contracts with known sources."""
 
     def __init__(self, maps: Iterable[SourceMap] = ()) -> None:
-        self._contracts: dict[tuple[str, str, str], Compiled] = {}
-        self._errors: Interface | None = None
-        self._more = Interface(())
-        self.more_errors: Callable[[], Interface] | None = None
+        self._contracts: dict[tuple[str, str, str], CompiledContract] = {}
+        self._errors: AbiDecoder | None = None
+        self._extra_errors = AbiDecoder(())
+        self.more_errors: Callable[[], AbiDecoder] | None = None
         """An optional function that returns additional custom error definitions, such
         as those of a whole project. It is a fallback for revert data that no known
         contract can decode.
         """
-        self.of = lru_cache(KNOWN_CODES)(self._of)
+        self.of = lru_cache(CODE_CACHE_SIZE)(self._source_map_for)
         """Returns the source map of the contract with the given code, or None."""
-        self.add(map(Compiled.of, maps))
+        self.add(map(CompiledContract.from_source_map, maps))
 
     def __bool__(self) -> bool:
         return bool(self._contracts)
@@ -70,25 +70,25 @@ class Sources:
     @classmethod
     def read(cls, paths: Sequence[Path]) -> "Sources":
         """Read compiler output from files and folders. Raises SourcesError."""
-        found = cls()
+        registry = cls()
         for path in paths:
-            found.add(contracts_in(path))
-        return found
+            registry.add(contracts_in(path))
+        return registry
 
-    def add(self, contracts: Iterable[Compiled]) -> None:
+    def add(self, contracts: Iterable[CompiledContract]) -> None:
         """Add compiled contracts. If a contract is added twice, keep the copy whose
         source map covers more files.
         """
-        for made in contracts:
-            key = made.path, made.name, made.runtime
-            known = self._contracts.get(key)
-            if known is None or known.files < made.files:
-                self._contracts[key] = made
+        for contract in contracts:
+            key = contract.path, contract.name, contract.runtime
+            existing = self._contracts.get(key)
+            if existing is None or existing.files < contract.files:
+                self._contracts[key] = contract
                 self.of.cache_clear()
                 self._errors = None
 
     @property
-    def contracts(self) -> Sequence[Compiled]:
+    def contracts(self) -> Sequence[CompiledContract]:
         """All known contracts, in the order in which they were added."""
         return list(self._contracts.values())
 
@@ -99,11 +99,11 @@ class Sources:
 
     def statements(self) -> Iterator[tuple[str, int]]:
         """Yield the (path, line) of every executable statement, with repetitions."""
-        for known in self.maps:
-            for made in (known, known.creation):
-                yield from made.statements().values() if made else ()
+        for runtime_map in self.maps:
+            for code_map in (runtime_map, runtime_map.creation):
+                yield from code_map.statements().values() if code_map else ()
 
-    def title_of(self, known: SourceMap) -> str:
+    def display_name(self, known: SourceMap) -> str:
         """Return a contract's name for reports. If contracts in several files have that
         name, prefix it with the file's path.
         """
@@ -111,31 +111,33 @@ class Sources:
         return f"{known.path}:{known.name}" if len(paths) > 1 else known.name
 
     @property
-    def errors(self) -> Interface:
+    def errors(self) -> AbiDecoder:
         """An interface with the custom errors of all known contracts."""
         if self._errors is None:
             entries = [entry for made in self.contracts for entry in made.abi]
-            self._errors = Interface(entries)
+            self._errors = AbiDecoder(entries)
         return self._errors
 
-    def errors_for(self, output: bytes) -> Interface:
+    def errors_for(self, output: bytes) -> AbiDecoder:
         """Return the interface to use for decoding the revert data `output`."""
         is_custom = len(output) >= SELECTOR_BYTES and not output.startswith(
-            (ERROR, PANIC)
+            (ERROR_SELECTOR, PANIC_SELECTOR)
         )
         if not is_custom or self.errors.error_entry(output):
             return self.errors
-        if self.more_errors and not self._more.error_entry(output):
-            self._more = self.more_errors()
-        return self._more
+        if self.more_errors and not self._extra_errors.error_entry(output):
+            self._extra_errors = self.more_errors()
+        return self._extra_errors
 
-    def creating(self, code: bytes) -> SourceMap | None:
+    def creation_source_map(self, code: bytes) -> SourceMap | None:
         """Return the source map for the creation code `code`, or None if it is unknown.
 
         `code` may end with constructor arguments.
         """
-        made = [at.map.creation for at in self.contracts if at.is_made_by(code)]
-        return _longest([known for known in made if known])
+        creation_maps = [
+            at.map.creation for at in self.contracts if at.matches_creation_code(code)
+        ]
+        return _longest([known for known in creation_maps if known])
 
     def line_of(
         self, code: bytes, counters: Sequence[int], output: bytes = b""
@@ -145,18 +147,20 @@ class Sources:
         `code` is the contract's bytecode, and `output` is the call's revert data.
         `counters` are the last executed program counters, newest first.
         """
-        known = self.of(code)
-        return known.describe(counters, output) if known else None
+        source_map = self.of(code)
+        return source_map.describe(counters, output) if source_map else None
 
-    def _of(self, code: bytes) -> SourceMap | None:
-        return _longest([made.map for made in self.contracts if made.runs(code)])
+    def _source_map_for(self, code: bytes) -> SourceMap | None:
+        return _longest(
+            [made.map for made in self.contracts if made.matches_runtime_code(code)]
+        )
 
 
 def _longest(maps: Sequence[SourceMap]) -> SourceMap | None:
     return max(maps, key=lambda known: len(known.runtime), default=None)
 
 
-def contracts_in(path: Path) -> Iterator[Compiled]:
+def contracts_in(path: Path) -> Iterator[CompiledContract]:
     """Yield the contracts in a compiler's output file or in a folder of artifacts.
 
     Other files in a folder are ignored. Raises SourcesError.
@@ -177,16 +181,16 @@ def contracts_in(path: Path) -> Iterator[Compiled]:
             continue
 
 
-def read_contracts(path: Path) -> list[Compiled]:
+def read_contracts(path: Path) -> list[CompiledContract]:
     """Return the contracts in one file of compiler output. Raises SourcesError."""
-    contracts: list[Compiled] = []
+    contracts: list[CompiledContract] = []
     contracts += (
         replace(made, artifact=path, siblings=contracts) for made in _parse(path)
     )
     return contracts
 
 
-def _parse(path: Path) -> list[Compiled]:
+def _parse(path: Path) -> list[CompiledContract]:
     try:
         document = read_json(path, MAX_FILE_BYTES, MAX_DEPTH)
         if is_solidity(document):
@@ -199,11 +203,11 @@ def _parse(path: Path) -> list[Compiled]:
         if interface:
             return [interface_only(str(path), interface)]
         return vyper_contracts(document, path)
-    except Unreadable as error:
-        raise SourcesError(f"{error}; {HOW}") from None
+    except UnreadableInputError as error:
+        raise SourcesError(f"{error}; {ARTIFACT_HINT}") from None
     except (ValueError, LookupError, TypeError, AttributeError) as error:
-        what = f"{path} is not a compiler's output ({shown_error(error)})"
-        raise SourcesError(f"{what}: {HOW}") from None
+        message = f"{path} is not a compiler's output ({format_redacted_error(error)})"
+        raise SourcesError(f"{message}: {ARTIFACT_HINT}") from None
 
 
 def _interface(document: object) -> tuple[Mapping[str, Any], ...]:
@@ -217,17 +221,17 @@ def _interface(document: object) -> tuple[Mapping[str, Any], ...]:
     )
 
 
-def last_counters(steps: Sequence[Mapping[str, Any]], depth: int) -> list[int]:
+def last_program_counters(steps: Sequence[Mapping[str, Any]], depth: int) -> list[int]:
     """Return the last program counters executed at call depth `depth`, newest first.
 
     `steps` is an opcode-level trace. The top-level call has depth 0.
     """
-    found: list[int] = []
+    counters: list[int] = []
     for step in reversed(steps):
         if step["depth"] == depth + 1:
-            found.append(int(step["pc"]))
-        elif found and step["depth"] <= depth:
+            counters.append(int(step["pc"]))
+        elif counters and step["depth"] <= depth:
             break  # Earlier steps belong to the caller.
-        if len(found) == LAST_STEPS:
+        if len(counters) == MAX_SEARCHED_STEPS:
             break
-    return found
+    return counters

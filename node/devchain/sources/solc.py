@@ -15,70 +15,81 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from chandlery.common.documents import Unreadable, cache_folder, parse_json, read_json
+from chandlery.common.documents import (
+    UnreadableInputError,
+    cache_folder,
+    parse_json,
+    read_json,
+)
 from chandlery.node.devchain.sources.build_tools import (
     find_program,
     foundry_settings,
     run_compiler,
 )
 from chandlery.node.devchain.sources.files import save_cached
-from chandlery.node.devchain.sources.imports import Imports
+from chandlery.node.devchain.sources.imports import ImportResolver
 from chandlery.node.devchain.sources.solidity import (
     MAX_DEPTH,
     MAX_FILE_BYTES,
     solidity_contracts,
 )
-from chandlery.node.devchain.sources.source_map import Compiled, SourcesError
+from chandlery.node.devchain.sources.source_map import CompiledContract, SourcesError
 
-MANAGED = (
+SOLC_INSTALL_GLOBS = (
     ".svm/*/solc-*",
     ".local/share/svm/*/solc-*",
     ".solcx/solc-v*",
     ".solc-select/artifacts/*/solc-*",
 )
 """Where forge, py-solc-x and solc-select install compilers in the home folder."""
-OUTPUTS = [
+OUTPUT_SELECTION = [
     f"evm.{code}.{part}"
     for code in ("bytecode", "deployedBytecode")
     for part in ("object", "sourceMap", "linkReferences")
 ]
-OPTIMIZED: dict[str, Any] = {"optimizer": {"enabled": True, "runs": 200}}
+OPTIMIZER_SETTINGS: dict[str, Any] = {"optimizer": {"enabled": True, "runs": 200}}
 WRONG_VERSION = "requires different compiler version"
 NEEDS_OPTIMIZER = re.compile("Stack too deep|Contract code size")
 MAX_LOADED_BUILDS = 200
 
 
 class _Build(NamedTuple):
-    contracts: list[Compiled]
+    contracts: list[CompiledContract]
     errors: str
     needs_optimizer: bool
 
 
-def compilers(root: Path) -> list[str]:
+def installed_compilers(root: Path) -> list[str]:
     """Return the installed compilers: the project's, PATH's, and then the newest."""
     settings = foundry_settings(root)
     pinned = str(settings.get("solc") or settings.get("solc_version") or "")
-    managed = [path for pattern in MANAGED for path in Path.home().glob(pattern)]
+    managed = [
+        path for pattern in SOLC_INSTALL_GLOBS for path in Path.home().glob(pattern)
+    ]
     managed.sort(key=lambda at: [*map(int, re.findall(r"\d+", at.name))], reverse=True)
-    found = [
+    candidates = [
         root.absolute() / pinned,
         *(path for path in managed if pinned and path.name.endswith(pinned)),
         *(find_program(root, name) for name in ("solc", "solcjs")),
         *managed,
     ]
-    return list(dict.fromkeys(str(at) for at in found if at and os.path.isfile(at)))
+    return list(
+        dict.fromkeys(str(at) for at in candidates if at and os.path.isfile(at))
+    )
 
 
-def compile_solidity(name: str, root: Path) -> list[Compiled]:
+def compile_solidity(name: str, root: Path) -> list[CompiledContract]:
     """Return the contracts of the source file `name` and of the files that it imports.
 
     The first compiler that the version pragmas allow is used. Raises SourcesError with
     the compiler's messages.
     """
-    requests, errors = _requests(name, root), []
-    for program in compilers(root):
+    requests, errors = _compiler_inputs(name, root), []
+    for program in installed_compilers(root):
         for request in requests:
-            build = _build(name, root.absolute(), program, _identity(program), request)
+            build = _build(
+                name, root.absolute(), program, _compiler_identity(program), request
+            )
             if not build.needs_optimizer:
                 break
         if not build.errors:
@@ -90,17 +101,17 @@ def compile_solidity(name: str, root: Path) -> list[Compiled]:
     raise SourcesError("\n".join((f"{name} cannot be compiled:", *errors)))
 
 
-def _requests(name: str, root: Path) -> list[str]:
+def _compiler_inputs(name: str, root: Path) -> list[str]:
     """Return the compiler's input for each optimizer setting that is worth trying."""
-    imports, profile = Imports(root), foundry_settings(root)
+    imports, profile = ImportResolver(root), foundry_settings(root)
     sources = {}
-    for path, file in imports.closure([name]).items():
+    for path, file in imports.transitive_imports([name]).items():
         if re.search("[\udc80-\udcff]", file.text):
             raise SourcesError(f"{path} is not UTF-8 text: save it as UTF-8")
         sources[path] = {"content": file.text}
     settings: dict[str, Any] = {
         "remappings": imports.remappings,
-        "outputSelection": {"*": {"*": ["abi", *OUTPUTS]}},
+        "outputSelection": {"*": {"*": ["abi", *OUTPUT_SELECTION]}},
     }
     if "evm_version" in profile:
         settings["evmVersion"] = profile["evm_version"]
@@ -118,20 +129,20 @@ def _optimizer_settings(profile: Mapping[str, Any]) -> Sequence[dict[str, Any]]:
     Unoptimized code comes first, because its source lines are exact.
     """
     if profile.keys().isdisjoint({"optimizer", "optimizer_runs", "via_ir"}):
-        return {}, OPTIMIZED, OPTIMIZED | {"viaIR": True}
+        return {}, OPTIMIZER_SETTINGS, OPTIMIZER_SETTINGS | {"viaIR": True}
     is_enabled = profile.get("optimizer", bool(profile.get("optimizer_runs")))
     optimizer = {"enabled": is_enabled, "runs": profile.get("optimizer_runs", 200)}
     via_ir = {"viaIR": True} if profile.get("via_ir") else {}
     return [{"optimizer": optimizer, **via_ir}]
 
 
-def _identity(program: str) -> str:
+def _compiler_identity(program: str) -> str:
     """Identify a compiler without starting it, which takes solcjs about a second."""
     # solc-select installs one program that runs the selected version.
-    homes = Path.home(), Path(os.environ.get("VIRTUAL_ENV", sys.prefix))
+    home_dirs = Path.home(), Path(os.environ.get("VIRTUAL_ENV", sys.prefix))
     files = (
         Path(program).resolve(),
-        *(at / ".solc-select/global-version" for at in homes),
+        *(at / ".solc-select/global-version" for at in home_dirs),
     )
     times = [(str(file), file.stat().st_ctime_ns) for file in files if file.exists()]
     return f"{times} {os.environ.get('SOLC_VERSION')}"
@@ -143,7 +154,7 @@ def _build(name: str, root: Path, program: str, identity: str, request: str) -> 
     cached = cache_folder("solc") / f"{key}.json"
     # A missing or damaged cache entry is replaced.
     with contextlib.suppress(
-        Unreadable, ValueError, LookupError, TypeError, AttributeError
+        UnreadableInputError, ValueError, LookupError, TypeError, AttributeError
     ):
         return _parse(request, read_json(cached, MAX_FILE_BYTES, MAX_DEPTH), root)
     sys.stderr.write(f"compiling {name} with {program}\n")
@@ -152,7 +163,7 @@ def _build(name: str, root: Path, program: str, identity: str, request: str) -> 
         # solcjs prints a notice before the JSON.
         output = parse_json(printed[printed.index("{") :], "the output", MAX_DEPTH)
         build = _parse(request, output, root)
-    except (Unreadable, ValueError, LookupError) as error:
+    except (UnreadableInputError, ValueError, LookupError) as error:
         raise SourcesError(f"{program} did not print solc's JSON: {error}") from None
     save_cached(cached, output)
     return build
@@ -169,7 +180,7 @@ def _parse(request: str, output: Any, root: Path) -> _Build:
     if errors:
         return _Build([], "\n".join(errors).strip(), needs_optimizer)
     document = {"input": json.loads(request), "output": output}
-    contracts: list[Compiled] = []
+    contracts: list[CompiledContract] = []
     contracts += (
         replace(made, changed=list, siblings=contracts)
         for made in solidity_contracts(document, root / "compiled.json")

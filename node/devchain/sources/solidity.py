@@ -19,19 +19,24 @@ from functools import cached_property, lru_cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from chandlery.common.documents import Unreadable, parse_json, read_bytes, read_json
+from chandlery.common.documents import (
+    UnreadableInputError,
+    parse_json,
+    read_bytes,
+    read_json,
+)
 from chandlery.node.devchain.sources.files import is_newer
-from chandlery.node.devchain.sources.interfaces import Interface
+from chandlery.node.devchain.sources.interfaces import AbiDecoder
 from chandlery.node.devchain.sources.source_map import (
-    CHOICE,
+    BRANCH_KEYWORD_PATTERN,
     JUMPI,
     MAX_PARENTS,
-    Compiled,
+    CompiledContract,
     SourceFile,
     SourceMap,
     find_source,
 )
-from chandlery.node.execution.calls import PANIC, revert_reason
+from chandlery.node.execution.calls import PANIC_SELECTOR, revert_reason
 from chandlery.node.primitives.keccak import keccak256
 
 # Some source positions in Solidity bytecode are misleading. The optimizer merges
@@ -48,11 +53,11 @@ from chandlery.node.primitives.keccak import keccak256
 # BlockDeduplicator.
 
 JUMP, JUMPDEST, ISZERO = 0x56, 0x5B, 0x15
-FAILS = frozenset({0xFD, 0xFE})
-ENDS = frozenset({0x00, JUMP, 0xF3, 0xFF, *FAILS})
+FAILING_OPCODES = frozenset({0xFD, 0xFE})
+TERMINATING_OPCODES = frozenset({0x00, JUMP, 0xF3, 0xFF, *FAILING_OPCODES})
 """The opcodes that never fall through to the next instruction."""
 PUSH1, PUSH32 = 0x60, 0x7F
-INTO, BACK = "i", "o"
+JUMP_INTO, JUMP_OUT = "i", "o"
 """The source map's marks for a jump into a function and for a return from one."""
 
 
@@ -66,7 +71,7 @@ class Instruction(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Block:
+class _BasicBlock:
     """A basic block, with the edges that lead to it."""
 
     counters: list[int] = field(default_factory=list)
@@ -80,18 +85,18 @@ class _Block:
     """The program counters of the calls that return to this block."""
 
 
-def instructions_of(code: bytes) -> Iterator[Instruction]:
+def disassemble(code: bytes) -> Iterator[Instruction]:
     """Disassemble `code`. Data after the real code is decoded as instructions too."""
-    at = 0
-    while at < len(code):
-        opcode = code[at]
+    pc = 0
+    while pc < len(code):
+        opcode = code[pc]
         size = opcode - PUSH1 + 1 if PUSH1 <= opcode <= PUSH32 else 0
-        pushed = int.from_bytes(code[at + 1 : at + 1 + size], "big")
-        yield Instruction(at, opcode, size, pushed)
-        at += 1 + size
+        pushed = int.from_bytes(code[pc + 1 : pc + 1 + size], "big")
+        yield Instruction(pc, opcode, size, pushed)
+        pc += 1 + size
 
 
-def unclear_counters(
+def unreliable_counters(
     instructions: Sequence[Instruction], jumps: Sequence[str], helpers: Set[int]
 ) -> frozenset[int]:
     """Return the program counters whose source positions are unreliable.
@@ -103,20 +108,20 @@ def unclear_counters(
     program counters of generated code, which the source map attributes to a whole
     contract.
     """
-    blocks, entries = _blocks(instructions, jumps)
+    blocks, entries = _basic_blocks(instructions, jumps)
     unclear, is_helper = set(), False
-    for at, *_ in instructions:
-        is_helper = at in helpers if at in entries else is_helper
+    for pc, *_ in instructions:
+        is_helper = pc in helpers if pc in entries else is_helper
         if is_helper:
-            unclear.add(at)
+            unclear.add(pc)
     for block in blocks.values():
-        if block.last in FAILS and block.counters[-1] in helpers:
+        if block.last in FAILING_OPCODES and block.counters[-1] in helpers:
             unclear.update(block.counters)
     shared = {
         start
         for start, block in blocks.items()
         if len(block.returns) > 1
-        or (len(block.jumps + block.returns) > 1 and _fails(start, blocks))
+        or (len(block.jumps + block.returns) > 1 and _always_fails(start, blocks))
     }
     while shared:
         unclear.update(at for start in shared for at in blocks[start].counters)
@@ -130,39 +135,41 @@ def unclear_counters(
     return frozenset(unclear)
 
 
-def _fails(start: int | None, blocks: dict[int, _Block]) -> bool:
+def _always_fails(start: int | None, blocks: dict[int, _BasicBlock]) -> bool:
     """Return whether the block at `start` leads unconditionally to a failure."""
     seen = set()
     while start in blocks and start not in seen:
         seen.add(start)
-        if blocks[start].last in FAILS:
+        if blocks[start].last in FAILING_OPCODES:
             return True
         start = blocks[start].target
     return False
 
 
-def _blocks(
+def _basic_blocks(
     instructions: Sequence[Instruction], jumps: Sequence[str]
-) -> tuple[dict[int, _Block], set[int]]:
+) -> tuple[dict[int, _BasicBlock], set[int]]:
     """Return the basic blocks by start offset, and the functions' entry points."""
     starts = {each.at for each in instructions if each.opcode == JUMPDEST}
-    blocks: dict[int, _Block] = defaultdict(_Block)
+    blocks: dict[int, _BasicBlock] = defaultdict(_BasicBlock)
     entries = set()
     start = 0
-    for number, (at, opcode, _, _) in enumerate(instructions):
+    for number, (pc, opcode, _, _) in enumerate(instructions):
         before = instructions[number - 1] if number else None
-        if before and (opcode == JUMPDEST or before.opcode in {JUMPI, *ENDS}):
-            if before.opcode not in ENDS:
-                blocks[at].jumps.append(before.at)
-                blocks[start].target = None if before.opcode == JUMPI else at
-            start = at
-        blocks[start].counters.append(at)
+        if before and (
+            opcode == JUMPDEST or before.opcode in {JUMPI, *TERMINATING_OPCODES}
+        ):
+            if before.opcode not in TERMINATING_OPCODES:
+                blocks[pc].jumps.append(before.at)
+                blocks[start].target = None if before.opcode == JUMPI else pc
+            start = pc
+        blocks[start].counters.append(pc)
         blocks[start].last = opcode
         if before is None or not before.size or before.pushed not in starts:
             continue
         if opcode not in (JUMP, JUMPI):
             blocks[before.pushed].returns.append(before.at)
-        elif number < len(jumps) and jumps[number] == INTO:
+        elif number < len(jumps) and jumps[number] == JUMP_INTO:
             entries.add(before.pushed)
         else:
             blocks[before.pushed].jumps.append(before.at)
@@ -179,24 +186,24 @@ PUSH20 = 0x73
 """The PUSH20 opcode. The compiler emits a PUSH20 of zeros as a placeholder for a
 library address, and a PUSH32 of zeros for an immutable variable.
 """
-PLACEHOLDER = re.compile(r"__.{36}__")
+PLACEHOLDER_PATTERN = re.compile(r"__.{36}__")
 """Matches the placeholder for the address of an unlinked library."""
-TOKEN = re.compile(
+TOKEN_PATTERN = re.compile(
     rb"//[^\n]*|/\*.*?\*/"  # Braces in comments and strings do not count.
     rb"|\"(?:[^\"\\\n]|\\.)*\"|'(?:[^'\\\n]|\\.)*'"
     rb"|\b(?:function|modifier|constructor|receive|fallback)\b|[{};]",
     re.DOTALL,
 )
-END = re.compile(
+STATEMENT_END_PATTERN = re.compile(
     rb"//[^\n]*|/\*.*?\*/|\"(?:[^\"\\\n]|\\.)*\"|'(?:[^'\\\n]|\\.)*'|[(){};]", re.DOTALL
 )
 """Matches the tokens needed to find where a Solidity statement ends: braces, semicolons
 and parentheses. It also matches comments and strings, so that their contents are
 skipped.
 """
-BLANK = re.compile(rb"(?:\s|//[^\n]*|/\*.*?\*/)*", re.DOTALL)
-CONTRACT = re.compile(rb"(?:abstract\s+)?(?:contract|library)\b")
-IGNORED = (b"/", b'"', b"'")
+BLANK_PATTERN = re.compile(rb"(?:\s|//[^\n]*|/\*.*?\*/)*", re.DOTALL)
+CONTRACT_PATTERN = re.compile(rb"(?:abstract\s+)?(?:contract|library)\b")
+SKIPPED_TOKEN_PREFIXES = (b"/", b'"', b"'")
 
 
 class MappedCode(NamedTuple):
@@ -215,25 +222,25 @@ class _Source:
         text = content.decode(errors="replace")
         self.file = SourceFile(path, tuple(text.split("\n")))
         self.content = content
-        self._starts = [0, *(at.end() for at in re.finditer(rb"\n", content))]
-        self._bodies = list(_bodies(content))
+        self._line_starts = [0, *(at.end() for at in re.finditer(rb"\n", content))]
+        self._bodies = list(_function_bodies(content))
 
     def line_at(self, position: int) -> int:
         """Return the 1-based line number of the byte offset `position`."""
-        return bisect_right(self._starts, position)
+        return bisect_right(self._line_starts, position)
 
-    def column_of(self, position: int) -> int:
+    def column_at(self, position: int) -> int:
         """Return the column of a position, in bytes."""
-        return position - self._starts[self.line_at(position) - 1]
+        return position - self._line_starts[self.line_at(position) - 1]
 
-    def shown_from(self, position: int) -> str:
+    def snippet_at(self, position: int) -> str:
         """Return the first ten bytes at a position, as text."""
         return self.content[position : position + 10].decode(errors="replace")
 
     @cached_property
-    def _ends(self) -> list[int]:
+    def _statement_ends(self) -> list[int]:
         ends, depth = [0], 0
-        for token in END.finditer(self.content):
+        for token in STATEMENT_END_PATTERN.finditer(self.content):
             depth += (token[0] == b"(") - (token[0] == b")")
             if not depth and token[0] in (b"{", b"}", b";"):
                 ends.append(token.end())
@@ -241,30 +248,36 @@ class _Source:
 
     def statement_at(self, position: int) -> tuple[int, int]:
         """Return the start and end of the statement at the byte offset `position`."""
-        at = min(bisect_right(self._ends, position), len(self._ends) - 1)
-        begun = BLANK.match(self.content, self._ends[at - 1])
-        return begun.end() if begun else position, self._ends[at]
+        index = min(
+            bisect_right(self._statement_ends, position), len(self._statement_ends) - 1
+        )
+        leading_blank = BLANK_PATTERN.match(
+            self.content, self._statement_ends[index - 1]
+        )
+        return leading_blank.end() if leading_blank else position, self._statement_ends[
+            index
+        ]
 
-    def has_both(self, first: int, second: int) -> bool:
+    def is_same_function(self, first: int, second: int) -> bool:
         """Return whether two byte offsets are in the same function."""
         at, other = (bisect_right(self._bodies, (each, 0)) for each in (first, second))
         return at == other
 
     def statements(self) -> Iterator[tuple[int, int]]:
         """Yield the start and end of each statement in a function body."""
-        for end in self._ends[1:]:
+        for end in self._statement_ends[1:]:
             start, end = self.statement_at(end - 1)
-            if self.is_inside(start, 0):
+            if self.is_in_function_body(start, 0):
                 yield start, end
 
     def is_contract(self, start: int) -> bool:
         """Return whether a contract or library definition begins at `start`."""
-        return CONTRACT.match(self.content, start) is not None
+        return CONTRACT_PATTERN.match(self.content, start) is not None
 
-    def is_inside(self, start: int, length: int) -> bool:
+    def is_in_function_body(self, start: int, length: int) -> bool:
         """Return whether a byte range is inside a function body."""
-        at = bisect_right(self._bodies, (start, 0)) - 1
-        return at >= 0 and start + length < self._bodies[at][1]
+        index = bisect_right(self._bodies, (start, 0)) - 1
+        return index >= 0 and start + length < self._bodies[index][1]
 
 
 class SourceFiles:
@@ -285,26 +298,26 @@ class SourceFiles:
         yields no source lines.
         """
         self._paths = paths
-        self._near = near
-        self._given = given or {}
+        self._artifact_path = near
+        self._inline_sources = given or {}
         self._hashes = hashes or {}
-        self._found: dict[int, _Source | None] = {}
+        self._loaded: dict[int, _Source | None] = {}
 
     def __len__(self) -> int:
         return len(self._paths)
 
     def get(self, number: int) -> _Source | None:
         """Return the file with source id `number`, or None if it cannot be read."""
-        if number not in self._found:
+        if number not in self._loaded:
             path = self._paths.get(number)
             content = None if path is None else self._content(path)
-            known = None if path is None or content is None else _Source(path, content)
-            self._found[number] = known
-        return self._found[number]
+            source = None if path is None or content is None else _Source(path, content)
+            self._loaded[number] = source
+        return self._loaded[number]
 
     def has_hashes(self) -> bool:
         """Return whether the compiler's output records the content of its sources."""
-        return bool(self._given or self._hashes)
+        return bool(self._inline_sources or self._hashes)
 
     def changed(self, paths: Iterable[str] = ()) -> list[str]:
         """Return those of `paths` (by default, all) that changed after compilation."""
@@ -312,45 +325,52 @@ class SourceFiles:
         return sorted(filter(self._has_changed, paths))
 
     def _has_changed(self, path: str) -> bool:
-        source = find_source(path, self._near)
+        source = find_source(path, self._artifact_path)
         if source is None:
             return False
-        if path in self._hashes or "content" in self._given.get(path, {}):
+        if path in self._hashes or "content" in self._inline_sources.get(path, {}):
             return self._from_disk(path) is None
-        return is_newer(source, self._near)
+        return is_newer(source, self._artifact_path)
 
     def _content(self, path: str) -> bytes | None:
-        given = self._given.get(path, {}).get("content")
-        return given.encode() if isinstance(given, str) else self._from_disk(path)
+        inline_content = self._inline_sources.get(path, {}).get("content")
+        return (
+            inline_content.encode()
+            if isinstance(inline_content, str)
+            else self._from_disk(path)
+        )
 
     def _from_disk(self, path: str) -> bytes | None:
         """Read a source file. Return None if it is missing or changed since
         compilation.
         """
-        at = find_source(path, self._near)
-        if at is None:
+        source_path = find_source(path, self._artifact_path)
+        if source_path is None:
             return None
         try:
-            raw = read_bytes(at)
-        except Unreadable:
+            raw = read_bytes(source_path)
+        except UnreadableInputError:
             return None
-        wanted = self._hashes.get(path, {}).get("keccak256")
-        given = self._given.get(path, {}).get("content")
-        if isinstance(given, str):
-            wanted = f"0x{keccak256(given.encode()).hex()}"
+        expected_hash = self._hashes.get(path, {}).get("keccak256")
+        inline_content = self._inline_sources.get(path, {}).get("content")
+        if isinstance(inline_content, str):
+            expected_hash = f"0x{keccak256(inline_content.encode()).hex()}"
         for content in (
             raw,
             raw.replace(b"\r\n", b"\n"),
         ):  # Foundry converts CRLF to LF before it compiles.
-            if wanted is None or f"0x{keccak256(content).hex()}" == wanted:
+            if (
+                expected_hash is None
+                or f"0x{keccak256(content).hex()}" == expected_hash
+            ):
                 return content
         return None
 
 
 PUSH0 = 0x5F
-REFUSING = re.compile(rb"\b(?:require|assert|if|while)\s*\(")
-TRUTH = re.compile(rb"\(?\s*bool\s+(\w+)\s*[=,]")
-REASONS = {
+CHECK_KEYWORD_PATTERN = re.compile(rb"\b(?:require|assert|if|while)\s*\(")
+BOOL_DECLARATION_PATTERN = re.compile(rb"\(?\s*bool\s+(\w+)\s*[=,]")
+PANIC_SOURCE_PATTERNS = {
     0x01: re.compile(rb"\bassert\b"),
     0x11: re.compile(rb"[-+*]"),
     0x12: re.compile(rb"[/%]|mod\b"),
@@ -359,7 +379,7 @@ REASONS = {
 """Maps a Solidity panic code to a pattern that matches the source text of statements
 that can cause that panic.
 """
-FUNCTION = re.compile(rb"(?:function|modifier)\s+(\w+)")
+FUNCTION_PATTERN = re.compile(rb"(?:function|modifier)\s+(\w+)")
 
 
 class SourceRange(NamedTuple):
@@ -369,13 +389,13 @@ class SourceRange(NamedTuple):
     length: int
     file: int
 
-    def holds(self, other: "SourceRange") -> bool:
+    def contains(self, other: "SourceRange") -> bool:
         """Return whether this range contains `other`."""
         rest = self.start + self.length - other.start - other.length
         return self.file == other.file and self.start <= other.start and rest >= 0
 
 
-class Placed(NamedTuple):
+class MappedInstruction(NamedTuple):
     """An instruction with its source range and its jump type from the source map."""
 
     code: Instruction
@@ -388,7 +408,9 @@ class Placed(NamedTuple):
         return PUSH0 <= self.code.opcode <= PUSH32
 
 
-def fell_through(earlier: Sequence[Placed], label: Placed) -> bool:
+def fell_through(
+    earlier: Sequence[MappedInstruction], label: MappedInstruction
+) -> bool:
     """Return whether execution fell through to `label` instead of jumping to it."""
     if not earlier:
         return False
@@ -397,11 +419,11 @@ def fell_through(earlier: Sequence[Placed], label: Placed) -> bool:
     return not is_jump and last.at + 1 + last.size == label.code.at
 
 
-class _Ambiguous(Exception):
+class _AmbiguousFailure(Exception):
     """The failure could belong to more than one statement."""
 
 
-class _Failures:
+class _FailureLocator:
     """Finds the statement that failed, from a call's revert data and last instructions.
 
     If the result is ambiguous, no statement is reported. Every instruction has a source
@@ -417,14 +439,14 @@ class _Failures:
 
     def __init__(
         self,
-        code: Iterable[Placed],
+        code: Iterable[MappedInstruction],
         files: SourceFiles,
         abi: Sequence[Mapping[str, Any]],
     ) -> None:
         self._code = {each.code.at: each for each in code}
         self._files = files
         self._abi = abi
-        self._told: dict[re.Pattern[bytes], list[SourceRange]] = {}
+        self._match_cache: dict[re.Pattern[bytes], list[SourceRange]] = {}
 
     def find(
         self, counters: Sequence[int], output: bytes
@@ -435,84 +457,101 @@ class _Failures:
         """
         if not self._code.keys() >= set(counters):
             return None
-        said = self._said(output)
-        found: SourceRange | None
+        named_ranges = self._candidate_statements(output)
+        failure_range: SourceRange | None
         try:
-            found = self._ran(counters)
-        except _Ambiguous:
-            found = said[0] if len(said) == 1 else None
-        if found and self._statement(found) not in said and self._demand(found) in said:
-            found = self._demand(found)
-        source = self._files.get(found.file) if found else None
-        if found is None or source is None:
+            failure_range = self._last_user_range(counters)
+        except _AmbiguousFailure:
+            failure_range = named_ranges[0] if len(named_ranges) == 1 else None
+        if (
+            failure_range
+            and self._statement(failure_range) not in named_ranges
+            and self._matching_require(failure_range) in named_ranges
+        ):
+            failure_range = self._matching_require(failure_range)
+        source = self._files.get(failure_range.file) if failure_range else None
+        if failure_range is None or source is None:
             return None
-        statement = self._statement(found)
-        if said and (
-            statement not in said or self._has_rival(counters, statement, said)
+        statement = self._statement(failure_range)
+        if named_ranges and (
+            statement not in named_ranges
+            or self._has_other_candidate(counters, statement, named_ranges)
         ):
             return None
-        return source.file, source.line_at(found.start)
+        return source.file, source.line_at(failure_range.start)
 
-    def _has_rival(
-        self, counters: Sequence[int], found: SourceRange, said: Sequence[SourceRange]
+    def _has_other_candidate(
+        self,
+        counters: Sequence[int],
+        failure_range: SourceRange,
+        named_ranges: Sequence[SourceRange],
     ) -> bool:
-        """Return whether a statement other than `found` may have caused the failure.
+        """Return whether a statement other than `failure_range` may have caused the
+        failure.
 
-        `said` lists all statements that could produce the revert data. The result is
-        True if the last conditional jump is in one of those statements, but not in
-        `found`.
+        `named_ranges` lists all statements that could produce the revert data. The
+        result is True if the last conditional jump is in one of those statements, but
+        not in `failure_range`.
         """
         steps = [self._code[at] for at in counters]
         decisions = (at for at, step in enumerate(steps) if step.code.opcode == JUMPI)
-        compared = self._compared(steps, next(decisions, len(steps)))
-        rival = compared and self._statement(compared)
-        return rival != found and rival in said
+        compared = self._condition_range(steps, next(decisions, len(steps)))
+        rival_statement = compared and self._statement(compared)
+        return rival_statement != failure_range and rival_statement in named_ranges
 
     # -- helpers for byte ranges in source files
 
-    def _text(self, place: SourceRange) -> bytes:
-        source = self._files.get(place.file)
-        end = place.start + place.length
-        return source.content[place.start : end] if source else b""
+    def _text(self, source_range: SourceRange) -> bytes:
+        source = self._files.get(source_range.file)
+        end = source_range.start + source_range.length
+        return source.content[source_range.start : end] if source else b""
 
-    def _is_known(self, place: SourceRange) -> bool:
+    def _is_known(self, source_range: SourceRange) -> bool:
         """Return whether a range is in a readable file and is not a whole contract."""
-        source = self._files.get(place.file)
-        return source is not None and not source.is_contract(place.start)
+        source = self._files.get(source_range.file)
+        return source is not None and not source.is_contract(source_range.start)
 
-    def _is_inside(self, place: SourceRange) -> bool:
+    def _is_in_function_body(self, source_range: SourceRange) -> bool:
         """Return whether a range is inside a function body."""
-        source = self._files.get(place.file)
-        return source is not None and source.is_inside(place.start, place.length)
+        source = self._files.get(source_range.file)
+        return source is not None and source.is_in_function_body(
+            source_range.start, source_range.length
+        )
 
-    def _are_apart(self, step: Placed, other: SourceRange | None) -> bool:
+    def _is_in_other_function(
+        self, step: MappedInstruction, other: SourceRange | None
+    ) -> bool:
         """Return whether the instruction `step` and the source range `other` are in
         different functions.
         """
         if other is None or step.place.file != other.file:
             return other is not None
         source = self._files.get(other.file)
-        return source is None or not source.has_both(step.place.start, other.start)
+        return source is None or not source.is_same_function(
+            step.place.start, other.start
+        )
 
-    def _statement(self, place: SourceRange) -> SourceRange:
-        """Return the range of the whole statement that contains `place`."""
-        source = self._files.get(place.file)
+    def _statement(self, source_range: SourceRange) -> SourceRange:
+        """Return the range of the whole statement that contains `source_range`."""
+        source = self._files.get(source_range.file)
         if source is None:
-            return place
-        start, end = source.statement_at(place.start)
-        return SourceRange(start, end - start, place.file)
+            return source_range
+        start, end = source.statement_at(source_range.start)
+        return SourceRange(start, end - start, source_range.file)
 
     # -- finding the failed statement from the revert data
 
-    def _said(self, output: bytes) -> list[SourceRange]:
+    def _candidate_statements(self, output: bytes) -> list[SourceRange]:
         """Return the statements that could have produced this revert data."""
-        words = self._words(output)
-        if words is None:
+        pattern = self._revert_source_pattern(output)
+        if pattern is None:
             return []
-        if words not in self._told:
-            known = self._statements
-            self._told[words] = [at for at in known if words.search(self._text(at))]
-        return self._told[words]
+        if pattern not in self._match_cache:
+            statements = self._statements
+            self._match_cache[pattern] = [
+                at for at in statements if pattern.search(self._text(at))
+            ]
+        return self._match_cache[pattern]
 
     @cached_property
     def _statements(self) -> Sequence[SourceRange]:
@@ -524,41 +563,43 @@ class _Failures:
             for start, end in source.statements()
         ]
 
-    def _words(self, output: bytes) -> re.Pattern[bytes] | None:
+    def _revert_source_pattern(self, output: bytes) -> re.Pattern[bytes] | None:
         """Return a regex that finds the source of the revert data `output`.
 
         The regex matches the revert reason, the custom error's name, or code that can
         cause the panic. Return None if the revert data gives no clue.
         """
-        if output.startswith(PANIC):
-            return REASONS.get(int.from_bytes(output[len(PANIC) :], "big"))
+        if output.startswith(PANIC_SELECTOR):
+            return PANIC_SOURCE_PATTERNS.get(
+                int.from_bytes(output[len(PANIC_SELECTOR) :], "big")
+            )
         reason = revert_reason(output)
         error = None if reason else self._errors.error_parts(output)
         if not reason and not error:
             return None
-        words = rf"\b{error[0]}\s*[({{]" if error else re.escape(f'"{reason}"')
-        return re.compile(words.encode())
+        pattern = rf"\b{error[0]}\s*[({{]" if error else re.escape(f'"{reason}"')
+        return re.compile(pattern.encode())
 
     @cached_property
-    def _errors(self) -> Interface:
-        return Interface(self._abi)
+    def _errors(self) -> AbiDecoder:
+        return AbiDecoder(self._abi)
 
     # -- finding the failed statement from the executed instructions
 
-    def _ran(self, counters: Sequence[int]) -> SourceRange:
+    def _last_user_range(self, counters: Sequence[int]) -> SourceRange:
         """Return the source range of the last user-written code before the failure.
 
-        Compiler-generated helper functions are skipped. Raises _Ambiguous.
+        Compiler-generated helper functions are skipped. Raises _AmbiguousFailure.
         """
-        for steps, call in self._functions(counters):
+        for steps, call in self._internal_call_stack(counters):
             entry = steps[-1].place
             if call is None:
-                return self._last(steps)
+                return self._last_executed_range(steps)
             if self._is_known(entry):
                 if not self._is_call_of(call.place, entry):
-                    raise _Ambiguous  # The optimizer merged identical functions.
-                return self._last(steps)
-        raise _Ambiguous
+                    raise _AmbiguousFailure  # The optimizer merged identical functions.
+                return self._last_executed_range(steps)
+        raise _AmbiguousFailure
 
     def _is_call_of(self, call: SourceRange, function: SourceRange) -> bool:
         """Return whether the source code at `call` could be calling `function`.
@@ -566,111 +607,132 @@ class _Failures:
         The calling statement must contain the function's name, or be the `_;` of a
         modifier. If the check is not possible, the result is True.
         """
-        name = FUNCTION.match(self._text(function))
-        asked = self._text(self._statement(call))
-        is_named = name is None or name[1] in asked or asked == b"_;"
-        return is_named or not self._is_inside(call)
+        name = FUNCTION_PATTERN.match(self._text(function))
+        call_text = self._text(self._statement(call))
+        is_named = name is None or name[1] in call_text or call_text == b"_;"
+        return is_named or not self._is_in_function_body(call)
 
-    def _functions(
+    def _internal_call_stack(
         self, counters: Sequence[int]
-    ) -> Iterator[tuple[list[Placed], Placed | None]]:
+    ) -> Iterator[tuple[list[MappedInstruction], MappedInstruction | None]]:
         """Yield the stack of internal functions at the failure, innermost first.
 
         Each item is a pair. The first element lists the function's executed
         instructions, newest first. The second is the jump instruction that called the
         function.
         """
-        steps: list[Placed] = []
+        steps: list[MappedInstruction] = []
         ended = 0
-        for at in counters:
-            step = self._code[at]
-            if step.jump == BACK:
+        for pc in counters:
+            step = self._code[pc]
+            if step.jump == JUMP_OUT:
                 ended += 1
             elif ended:
-                ended -= step.jump == INTO
+                ended -= step.jump == JUMP_INTO
             else:
-                if step.jump == INTO and steps:
+                if step.jump == JUMP_INTO and steps:
                     yield steps, step
                     steps = []
                 steps.append(step)
         yield steps, None
 
-    def _last(self, steps: Sequence[Placed]) -> SourceRange:
-        """Return the source range that a function executed last. Raises _Ambiguous."""
-        found, is_near = None, steps[0].code.opcode in FAILS
-        for at, step in enumerate(steps):
+    def _last_executed_range(self, steps: Sequence[MappedInstruction]) -> SourceRange:
+        """Return the source range that a function executed last. Raises
+        _AmbiguousFailure.
+        """
+        last_range, is_near = None, steps[0].code.opcode in FAILING_OPCODES
+        for index, step in enumerate(steps):
             is_near = is_near and step.code.opcode not in (JUMPDEST, JUMPI)
-            found = found or self._own(steps, at)
-            if is_near and self._is_own(step) and self._are_apart(step, found):
-                raise _Ambiguous  # The optimizer merged identical reverts.
-            if found and step.code.opcode == JUMPDEST:
-                found = self._before_jump(steps, at, found)
-        if found is None:
-            raise _Ambiguous
-        return found
+            last_range = last_range or self._reliable_range(steps, index)
+            if (
+                is_near
+                and self._is_reliable(step)
+                and self._is_in_other_function(step, last_range)
+            ):
+                raise _AmbiguousFailure  # The optimizer merged identical reverts.
+            if last_range and step.code.opcode == JUMPDEST:
+                last_range = self._confirm_before_jump(steps, index, last_range)
+        if last_range is None:
+            raise _AmbiguousFailure
+        return last_range
 
-    def _is_own(self, step: Placed) -> bool:
+    def _is_reliable(self, step: MappedInstruction) -> bool:
         """Return whether an instruction's source range can be trusted to identify the
         running statement.
 
         The instruction must be inside a function body and must not push a constant.
         """
-        return self._is_inside(step.place) and not step.is_constant
+        return self._is_in_function_body(step.place) and not step.is_constant
 
-    def _own(self, steps: Sequence[Placed], at: int) -> SourceRange | None:
+    def _reliable_range(
+        self, steps: Sequence[MappedInstruction], index: int
+    ) -> SourceRange | None:
         """Return the source range of the instruction `steps[at]`, or None if the range
         is unreliable.
 
-        Raises _Ambiguous if the instruction is a conditional jump from an unknown
-        statement.
+        Raises _AmbiguousFailure if the instruction is a conditional jump from an
+        unknown statement.
         """
-        step = steps[at]
-        if self._is_own(step):
+        step = steps[index]
+        if self._is_reliable(step):
             return step.place
-        if step.jump == INTO and self._is_known(step.place):
+        if step.jump == JUMP_INTO and self._is_known(step.place):
             return step.place
         if step.code.opcode != JUMPI:
             return None
-        if compared := self._compared(steps, at):
+        if compared := self._condition_range(steps, index):
             return compared
-        raise _Ambiguous
+        raise _AmbiguousFailure
 
-    def _compared(self, steps: Sequence[Placed], at: int) -> SourceRange | None:
+    def _condition_range(
+        self, steps: Sequence[MappedInstruction], index: int
+    ) -> SourceRange | None:
         """Return the source range of the condition of the JUMPI at `steps[at]`.
 
         Return None if the condition is not part of a check such as `require`.
         """
-        for each in steps[at + 2 :]:  # Skip the JUMPI and the PUSH of its target.
-            if each.code.opcode != ISZERO or self._is_inside(each.place):
-                if self._is_refusal(each):
-                    return each.place
-                return self._demand(each.place) if self._is_own(each) else None
+        for instruction in steps[
+            index + 2 :
+        ]:  # Skip the JUMPI and the PUSH of its target.
+            if instruction.code.opcode != ISZERO or self._is_in_function_body(
+                instruction.place
+            ):
+                if self._is_revert_check(instruction):
+                    return instruction.place
+                return (
+                    self._matching_require(instruction.place)
+                    if self._is_reliable(instruction)
+                    else None
+                )
         return None
 
-    def _demand(self, place: SourceRange) -> SourceRange | None:
+    def _matching_require(self, source_range: SourceRange) -> SourceRange | None:
         """Find the `require(ok)` that belongs to a statement like `bool ok = ...`.
 
-        `place` is a source range in the assignment. Return the source range of the
-        `require`. Return None if there is no such `require`, or if the variable has
+        `source_range` is a source range in the assignment. Return the source range of
+        the `require`. Return None if there is no such `require`, or if the variable has
         other uses.
         """
-        whole, source = self._statement(place), self._files.get(place.file)
-        name = TRUTH.match(self._text(whole))
+        statement, source = (
+            self._statement(source_range),
+            self._files.get(source_range.file),
+        )
+        name = BOOL_DECLARATION_PATTERN.match(self._text(statement))
         if name is None or source is None:
             return None
         word = re.escape(name[1])
         uses = [
             at
             for at in self._statements
-            if at.file == whole.file
-            and at != whole
-            and source.has_both(at.start, whole.start)
+            if at.file == statement.file
+            and at != statement
+            and source.is_same_function(at.start, statement.start)
             and re.search(rb"\b%b\b" % word, self._text(at))
         ]
         demand = re.compile(rb"(?:require|assert)\s*\(\s*!?%b\s*[,)]" % word)
         return uses[0] if len(uses) == 1 and demand.match(self._text(uses[0])) else None
 
-    def _is_refusal(self, step: Placed) -> bool:
+    def _is_revert_check(self, step: MappedInstruction) -> bool:
         """Return whether an instruction belongs to a check that can reject a call.
 
         Such a check is the condition of a `require`, `assert`, `if` or `while`, or a
@@ -678,68 +740,79 @@ class _Failures:
         """
         if step.is_constant or not self._is_known(step.place):
             return False
-        whole = self._statement(step.place)
-        before = self._text(whole)[: step.place.start - whole.start]
-        is_inside = self._is_inside(step.place)
-        return not is_inside or REFUSING.search(before) is not None
+        statement = self._statement(step.place)
+        before = self._text(statement)[: step.place.start - statement.start]
+        is_inside = self._is_in_function_body(step.place)
+        return not is_inside or CHECK_KEYWORD_PATTERN.search(before) is not None
 
-    def _before_jump(
-        self, steps: Sequence[Placed], at: int, found: SourceRange
+    def _confirm_before_jump(
+        self, steps: Sequence[MappedInstruction], index: int, failure_range: SourceRange
     ) -> SourceRange | None:
-        """Check whether the failure really belongs to the source range `found`.
+        """Check whether the failure really belongs to the source range `failure_range`.
 
         The optimizer may have merged code from several statements at the JUMPDEST
         `steps[at]`. So this method examines the jump that led there:
 
-        - If the jump is consistent with `found`, return `found`.
+        - If the jump is consistent with `failure_range`, return `failure_range`.
         - If the jump is in another statement, return that statement's range.
         - If the jump has no usable source range, return None.
-        - If several statements are possible, raise _Ambiguous.
+        - If several statements are possible, raise _AmbiguousFailure.
         """
-        label, *earlier = steps[at:]
-        if self._has_one_way(label):
-            return found
+        label, *earlier = steps[index:]
+        if self._has_single_predecessor(label):
+            return failure_range
         pushed = (each for each in earlier if each.code.size)
-        named = (each for each in pushed if each.code.pushed == label.code.at)
-        jumper = label if fell_through(earlier, label) else next(named, label)
+        label_pushes = (each for each in pushed if each.code.pushed == label.code.at)
+        jumper = label if fell_through(earlier, label) else next(label_pushes, label)
         if not self._is_known(label.place):
-            jumpers = self._jumpers[label.code.at]
-            if len(jumpers) > 1 and all(e.code.opcode != JUMPI for e in steps[:at]):
+            jumpers = self._pushes_by_value[label.code.at]
+            if len(jumpers) > 1 and all(e.code.opcode != JUMPI for e in steps[:index]):
                 return None  # Several statements jump to this revert.
-            known = [each for each in jumpers if self._is_inside(each.place)]
-            is_other = jumper in known and self._are_apart(jumper, found)
-            if is_other or len({self._statement(each.place) for each in known}) > 1:
-                raise _Ambiguous
-            return found
-        whole = self._statement(label.place)
-        is_loop = self._text(whole).startswith(b"for")
-        is_own = is_loop or whole == self._statement(jumper.place)
-        is_around = self._is_known(jumper.place) and jumper.place.holds(label.place)
-        if is_own or is_around or label.place.holds(jumper.place):
-            return found
-        if whole != self._statement(found):
-            raise _Ambiguous
+            inner_jumpers = [
+                each for each in jumpers if self._is_in_function_body(each.place)
+            ]
+            is_other = jumper in inner_jumpers and self._is_in_other_function(
+                jumper, failure_range
+            )
+            if (
+                is_other
+                or len({self._statement(each.place) for each in inner_jumpers}) > 1
+            ):
+                raise _AmbiguousFailure
+            return failure_range
+        statement = self._statement(label.place)
+        is_loop = self._text(statement).startswith(b"for")
+        is_own = is_loop or statement == self._statement(jumper.place)
+        encloses_label = self._is_known(jumper.place) and jumper.place.contains(
+            label.place
+        )
+        if is_own or encloses_label or label.place.contains(jumper.place):
+            return failure_range
+        if statement != self._statement(failure_range):
+            raise _AmbiguousFailure
         return jumper.place if self._is_known(jumper.place) else None
 
-    def _has_one_way(self, label: Placed) -> bool:
+    def _has_single_predecessor(self, label: MappedInstruction) -> bool:
         """Return whether only one jump leads to the JUMPDEST `label`. If so, the
         optimizer did not merge code from several statements there.
         """
         before = self._code.get(label.code.at - 1)
-        is_apart = before is not None and before.code.opcode in ENDS
-        return is_apart and len(self._jumpers[label.code.at]) == 1
+        no_fallthrough = (
+            before is not None and before.code.opcode in TERMINATING_OPCODES
+        )
+        return no_fallthrough and len(self._pushes_by_value[label.code.at]) == 1
 
     @cached_property
-    def _jumpers(self) -> Mapping[int, Sequence[Placed]]:
+    def _pushes_by_value(self) -> Mapping[int, Sequence[MappedInstruction]]:
         """The contract's PUSH instructions, grouped by the value that they push.
 
         Looking up a JUMPDEST's offset gives the places that may jump to it.
         """
-        found = defaultdict(list)
-        for each in self._code.values():
-            if each.code.size:
-                found[each.code.pushed].append(each)
-        return found
+        jumpers = defaultdict(list)
+        for instruction in self._code.values():
+            if instruction.code.size:
+                jumpers[instruction.code.pushed].append(instruction)
+        return jumpers
 
 
 CREATION_KEYS = ("bytecode", "bin", "deploymentBytecode")
@@ -755,7 +828,9 @@ def is_solidity(document: object) -> bool:
     return isinstance(document, dict) and any(n <= document.keys() for n in names)
 
 
-def solidity_contracts(document: Mapping[str, Any], near: Path) -> list[Compiled]:
+def solidity_contracts(
+    document: Mapping[str, Any], near: Path
+) -> list[CompiledContract]:
     """Return the contracts in solc output that was read from the file `near`.
 
     Raises ValueError, LookupError, TypeError or AttributeError for other documents.
@@ -764,10 +839,12 @@ def solidity_contracts(document: Mapping[str, Any], near: Path) -> list[Compiled
         return _build_info(document, near)
     entries = document["contracts"]
     if "sourceList" not in document and not any(".sol:" in name for name in entries):
-        return _standard(document, {}, near)
+        return _standard_json_contracts(document, {}, near)
     # Output without source maps has no list of its sources.
     paths = document.get("sourceList") or {at.rpartition(":")[0] for at in entries}
-    files = SourceFiles(dict(enumerate(paths)), near, hashes=_hashes(entries.values()))
+    files = SourceFiles(
+        dict(enumerate(paths)), near, hashes=_source_hashes(entries.values())
+    )
     contracts = []
     for full_name, entry in entries.items():
         path, _, name = full_name.rpartition(":")
@@ -775,20 +852,22 @@ def solidity_contracts(document: Mapping[str, Any], near: Path) -> list[Compiled
         runtime = MappedCode(
             entry.get("bin-runtime", ""), entry.get("srcmap-runtime", "")
         )
-        abi = abi_of(entry)
-        contracts.append(compiled(path, name, abi, files, creation, runtime))
+        abi = entry_abi(entry)
+        contracts.append(
+            make_compiled_contract(path, name, abi, files, creation, runtime)
+        )
     return contracts
 
 
 def _metadata(entry: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a contract's metadata, which solc itself writes as a JSON string."""
-    found = entry.get("metadata")
-    if isinstance(found, str) and found.startswith("{"):
-        found = parse_json(found, "a contract's metadata", MAX_DEPTH)
-    return found if isinstance(found, dict) else {}
+    metadata = entry.get("metadata")
+    if isinstance(metadata, str) and metadata.startswith("{"):
+        metadata = parse_json(metadata, "a contract's metadata", MAX_DEPTH)
+    return metadata if isinstance(metadata, dict) else {}
 
 
-def _hashes(entries: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
+def _source_hashes(entries: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
     """Return the hashes that the contracts' metadata records, by source path."""
     sources = (_metadata(entry).get("sources", {}) for entry in entries)
     return {path: digest for each in sources for path, digest in each.items()}
@@ -796,69 +875,89 @@ def _hashes(entries: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
 
 def _imported_by(path: str, sources: Mapping[str, Any]) -> set[str]:
     """Return a file and all that it imports, or all files without syntax trees."""
-    found, waiting = set(), [path]
+    imported, waiting = set(), [path]
     while waiting:
-        if (name := waiting.pop()) in found:
+        if (name := waiting.pop()) in imported:
             continue
-        found.add(name)
+        imported.add(name)
         if not (nodes := sources.get(name, {}).get("ast", {}).get("nodes")):
             return set(sources)
         waiting += (node["absolutePath"] for node in nodes if "absolutePath" in node)
-    return found
+    return imported
 
 
-def _build_info(document: Mapping[str, Any], near: Path) -> list[Compiled]:
+def _build_info(
+    document: Mapping[str, Any], artifact_path: Path
+) -> list[CompiledContract]:
     """Return the contracts of a build-info, which Hardhat 3 splits into two files."""
-    name = near.name.removesuffix(".json").removesuffix(".output")
-    asked = document if "input" in document else _beside(near, f"{name}.json")
-    told = document if "output" in document else _beside(near, f"{name}.output.json")
-    if "output" not in told:
+    name = artifact_path.name.removesuffix(".json").removesuffix(".output")
+    input_document = (
+        document
+        if "input" in document
+        else _read_sibling_file(artifact_path, f"{name}.json")
+    )
+    output_document = (
+        document
+        if "output" in document
+        else _read_sibling_file(artifact_path, f"{name}.output.json")
+    )
+    if "output" not in output_document:
         return []
-    given = asked.get("input", {}).get("sources", {})
-    names = {own: name for name, own in asked.get("userSourceNameMap", {}).items()}
-    return _standard(told["output"], given, near, names)
+    input_sources = input_document.get("input", {}).get("sources", {})
+    names = {
+        own: name for name, own in input_document.get("userSourceNameMap", {}).items()
+    }
+    return _standard_json_contracts(
+        output_document["output"], input_sources, artifact_path, names
+    )
 
 
-def _beside(near: Path, name: str) -> Mapping[str, Any]:
-    path = near.with_name(name)
-    found = read_json(path, MAX_FILE_BYTES, MAX_DEPTH) if path.exists() else {}
-    return found if isinstance(found, dict) else {}
+def _read_sibling_file(artifact_path: Path, name: str) -> Mapping[str, Any]:
+    path = artifact_path.with_name(name)
+    document = read_json(path, MAX_FILE_BYTES, MAX_DEPTH) if path.exists() else {}
+    return document if isinstance(document, dict) else {}
 
 
-def _standard(
+def _standard_json_contracts(
     output: Mapping[str, Any],
-    given: Mapping[str, Any],
-    near: Path,
+    input_sources: Mapping[str, Any],
+    artifact_path: Path,
     names: Mapping[str, str] | None = None,
-) -> list[Compiled]:
+) -> list[CompiledContract]:
     """Return the contracts in standard JSON output.
 
     `names` maps the compiler's source names to the user's, where they differ.
     """
 
-    def shown(path: str) -> str:
+    def display_path(path: str) -> str:
         return (names or {}).get(path, path.removeprefix(HARDHAT_PROJECT))
 
     sources = output.get("sources", {})
-    paths = {entry["id"]: shown(path) for path, entry in sources.items()}
-    texts = {shown(path): entry for path, entry in given.items()}
+    paths = {entry["id"]: display_path(path) for path, entry in sources.items()}
+    texts = {display_path(path): entry for path, entry in input_sources.items()}
     every = (at for entries in output["contracts"].values() for at in entries.values())
-    files = SourceFiles(paths, near, texts, None if given else _hashes(every))
+    files = SourceFiles(
+        paths, artifact_path, texts, None if input_sources else _source_hashes(every)
+    )
     contracts = []
     for path, entries in output["contracts"].items():
         # An incremental build keeps an artifact whose own sources are unchanged.
-        changed = partial(files.changed, [*map(shown, _imported_by(path, sources))])
+        changed = partial(
+            files.changed, [*map(display_path, _imported_by(path, sources))]
+        )
         for name, entry in entries.items():
             evm = entry.get("evm", {})
             codes = (
-                code_of(evm.get(kind)) for kind in ("bytecode", "deployedBytecode")
+                mapped_code(evm.get(kind)) for kind in ("bytecode", "deployedBytecode")
             )
-            made = compiled(shown(path), name, abi_of(entry), files, *codes)
-            contracts.append(replace(made, changed=changed))
+            contract = make_compiled_contract(
+                display_path(path), name, entry_abi(entry), files, *codes
+            )
+            contracts.append(replace(contract, changed=changed))
     return contracts
 
 
-def abi_of(entry: Mapping[str, Any]) -> tuple[Mapping[str, Any], ...]:
+def entry_abi(entry: Mapping[str, Any]) -> tuple[Mapping[str, Any], ...]:
     """Return the ABI in a contract's entry."""
     abi = entry.get("abi", ())
     # Up to Solidity 0.7, --combined-json stores the ABI as a JSON string.
@@ -867,7 +966,7 @@ def abi_of(entry: Mapping[str, Any]) -> tuple[Mapping[str, Any], ...]:
     return tuple(abi)
 
 
-def code_of(entry: object) -> MappedCode:
+def mapped_code(entry: object) -> MappedCode:
     """Return the bytecode in an artifact's field, with its source map if it has one."""
     if isinstance(entry, str):
         return MappedCode(entry, "")
@@ -884,40 +983,42 @@ def _libraries(code: str, entry: Mapping[str, Any]) -> Iterator[tuple[str, str]]
     """Yield each placeholder that `linkReferences` lists, with its library's name."""
     references = entry.get("linkReferences")
     for path, names in references.items() if isinstance(references, dict) else ():
-        for name, places in names.items():
-            for place in places[:1]:
-                placeholder = code.removeprefix("0x")[2 * place["start"] :][:40]
+        for name, link_refs in names.items():
+            for link_ref in link_refs[:1]:
+                placeholder = code.removeprefix("0x")[2 * link_ref["start"] :][:40]
                 yield placeholder, f"{path.removeprefix(HARDHAT_PROJECT)}:{name}"
 
 
-def compiled(
+def make_compiled_contract(
     path: str,
     name: str,
     abi: tuple[Mapping[str, Any], ...],
     files: SourceFiles,
     creation: MappedCode,
     runtime: MappedCode,
-) -> Compiled:
-    """Return a `Compiled` contract whose source map is built on first use.
+) -> CompiledContract:
+    """Return a `CompiledContract` contract whose source map is built on first use.
 
     Raises ValueError if the bytecode is not valid hex.
     """
     for code in (creation, runtime):
         bytes.fromhex(_without_placeholders(code.hex))
 
-    def draw() -> SourceMap:
-        known = SourceMap(path, b"", {}, {}, (), name=name, abi=abi)
-        made = _source_map(known, creation, files)
-        return replace(_source_map(known, runtime, files), creation=made)
+    def build_source_map() -> SourceMap:
+        base_map = SourceMap(path, b"", {}, {}, (), name=name, abi=abi)
+        creation_map = _source_map(base_map, creation, files)
+        return replace(_source_map(base_map, runtime, files), creation=creation_map)
 
-    made, ran = (code.hex.removeprefix("0x") for code in (creation, runtime))
-    return Compiled(
+    creation_hex, runtime_hex = (
+        code.hex.removeprefix("0x") for code in (creation, runtime)
+    )
+    return CompiledContract(
         path,
         name,
         abi,
-        made,
-        ran,
-        draw,
+        creation_hex,
+        runtime_hex,
+        build_source_map,
         len(files),
         files.changed,
         files.has_hashes,
@@ -926,42 +1027,42 @@ def compiled(
 
 
 def _without_placeholders(code: str) -> str:
-    return PLACEHOLDER.sub("0" * 40, code.removeprefix("0x"))
+    return PLACEHOLDER_PATTERN.sub("0" * 40, code.removeprefix("0x"))
 
 
-def _source_map(known: SourceMap, code: MappedCode, files: SourceFiles) -> SourceMap:
+def _source_map(base_map: SourceMap, code: MappedCode, files: SourceFiles) -> SourceMap:
     runtime = bytes.fromhex(_without_placeholders(code.hex))
-    instructions = list(instructions_of(runtime))
+    instructions = list(disassemble(runtime))
     # The data that follows the code has no source positions.
-    positions = zip(instructions, _positions(code.positions), strict=False)
-    placed = [Placed(each, place, mark) for each, (place, mark) in positions]
-    lines, places, headers, helpers = {}, {}, set(), set()
+    positions = zip(instructions, _parse_source_map(code.positions), strict=False)
+    placed = [MappedInstruction(each, place, mark) for each, (place, mark) in positions]
+    lines, source_ranges, headers, helpers = {}, {}, set(), set()
     branches, pushed = {}, 0
-    for (at, opcode, _, number_pushed), (start, length, number), _ in placed:
+    for (pc, opcode, _, number_pushed), (start, length, number), _ in placed:
         target, pushed = pushed, number_pushed
         source = files.get(number)
         if source is None:
             continue
-        lines[at] = source.line_at(start)
-        places[at] = source.file
-        if opcode == JUMPI and CHOICE.match(source.shown_from(start)):
-            branches[at] = source.column_of(start), target
-        if not source.is_inside(start, length):
-            headers.add(at)
+        lines[pc] = source.line_at(start)
+        source_ranges[pc] = source.file
+        if opcode == JUMPI and BRANCH_KEYWORD_PATTERN.match(source.snippet_at(start)):
+            branches[pc] = source.column_at(start), target
+        if not source.is_in_function_body(start, length):
+            headers.add(pc)
             if source.is_contract(start):
-                helpers.add(at)
+                helpers.add(pc)
     jumps = [jump for *_, jump in placed]
-    for at in unclear_counters(instructions, jumps, helpers) | helpers:
-        lines.pop(at, None)
-        branches.pop(at, None)
-        headers.discard(at)
+    for pc in unreliable_counters(instructions, jumps, helpers) | helpers:
+        lines.pop(pc, None)
+        branches.pop(pc, None)
+        headers.discard(pc)
     return replace(
-        known,
+        base_map,
         runtime=runtime,
         lines=lines,
-        files=places,
+        files=source_ranges,
         headers=frozenset(headers),
-        find_failure=_Failures(placed, files, known.abi).find,
+        find_failure=_FailureLocator(placed, files, base_map.abi).find,
         branches={at: found for at, found in branches.items() if at not in headers},
         gaps=tuple(
             (each.at + 1, each.at + 1 + each.size)
@@ -971,28 +1072,28 @@ def _source_map(known: SourceMap, code: MappedCode, files: SourceFiles) -> Sourc
     )
 
 
-def _positions(text: str) -> Iterator[tuple[SourceRange, str]]:
+def _parse_source_map(text: str) -> Iterator[tuple[SourceRange, str]]:
     """Parse a compressed source map, yielding each instruction's source range and jump
     type. An empty field has the same value as in the previous entry.
     """
     fields = ["0", "0", "-1", "-"]
     for entry in text.split(";") if text else ():
-        for at, value in enumerate(entry.split(":")[:4]):
+        for index, value in enumerate(entry.split(":")[:4]):
             if value:
-                fields[at] = value
+                fields[index] = value
         yield SourceRange(int(fields[0]), int(fields[1]), int(fields[2])), fields[3]
 
 
-def _bodies(content: bytes) -> Iterator[tuple[int, int]]:
+def _function_bodies(content: bytes) -> Iterator[tuple[int, int]]:
     """Yield the (start, end) byte offsets of each function body, in order.
 
     The source text is scanned, because optimized source maps lack these ranges.
     """
     start = depth = 0
     is_head = False
-    for token in TOKEN.finditer(content):
+    for token in TOKEN_PATTERN.finditer(content):
         text = token[0]
-        if text.startswith(IGNORED):
+        if text.startswith(SKIPPED_TOKEN_PREFIXES):
             continue
         if depth:
             depth += (text == b"{") - (text == b"}")
@@ -1009,10 +1110,10 @@ def _bodies(content: bytes) -> Iterator[tuple[int, int]]:
 # from nearby files: Hardhat's build-info, and Foundry's index from source ids to paths.
 
 BUILD_INFO = "build-info"
-KEPT_BUILDS = 4
+BUILD_CACHE_SIZE = 4
 
 
-def artifact_contract(document: Mapping[str, Any], near: Path) -> Compiled:
+def artifact_contract(document: Mapping[str, Any], near: Path) -> CompiledContract:
     """Return the contract in an artifact that was read from the file `near`.
 
     Raises ValueError, LookupError, TypeError or AttributeError for other documents.
@@ -1024,15 +1125,17 @@ def artifact_contract(document: Mapping[str, Any], near: Path) -> Compiled:
     name = document.get("contractName") or target.get(path, near.stem)
     codes = [_artifact_code(document, names) for names in (CREATION_KEYS, RUNTIME_KEYS)]
     if str(document.get("_format", "")).startswith("hh"):
-        return _hardhats(
+        return _with_hardhat_source_map(
             document,
             near,
-            compiled(path, name, abi_of(document), SourceFiles({}, near), *codes),
+            make_compiled_contract(
+                path, name, entry_abi(document), SourceFiles({}, near), *codes
+            ),
         )
-    hashes = _hashes([document])
-    numbers = _numbers(document.get("id", 0), path, hashes, near)
+    hashes = _source_hashes([document])
+    numbers = _source_paths_by_id(document.get("id", 0), path, hashes, near)
     files = SourceFiles(numbers, near, hashes=hashes)
-    return compiled(path, name, abi_of(document), files, *codes)
+    return make_compiled_contract(path, name, entry_abi(document), files, *codes)
 
 
 def _artifact_code(document: Mapping[str, Any], keys: Sequence[str]) -> MappedCode:
@@ -1041,9 +1144,9 @@ def _artifact_code(document: Mapping[str, Any], keys: Sequence[str]) -> MappedCo
     """
     for table in (document, document.get("evm") or {}):
         for key in keys:
-            if (code := code_of(table.get(key))).hex:
-                listed = code.libraries or tuple(_libraries(code.hex, document))
-                return code._replace(libraries=listed)
+            if (code := mapped_code(table.get(key))).hex:
+                link_refs = code.libraries or tuple(_libraries(code.hex, document))
+                return code._replace(libraries=link_refs)
     return MappedCode("", "")
 
 
@@ -1055,70 +1158,80 @@ def is_artifact(document: object) -> bool:
     return "deployedBytecode" in document or ("abi" in document and has_code)
 
 
-def _hardhats(document: Mapping[str, Any], near: Path, made: Compiled) -> Compiled:
-    """Return a copy of the contract `made` with a lazily loaded source map.
+def _with_hardhat_source_map(
+    document: Mapping[str, Any], artifact_path: Path, contract: CompiledContract
+) -> CompiledContract:
+    """Return a copy of the contract `contract` with a lazily loaded source map.
 
     The source map comes from Hardhat's build-info file.
     """
 
-    def whole() -> Compiled:
-        for path in _builds_of(document, near):
+    def load_source_map() -> CompiledContract:
+        for path in _build_info_paths(document, artifact_path):
             if path.is_file():
-                for known in _built(path, path.stat().st_mtime_ns):
-                    if known.full_name == made.full_name:
-                        return known
-        return made
+                for candidate in _load_build_info(path, path.stat().st_mtime_ns):
+                    if candidate.full_name == contract.full_name:
+                        return candidate
+        return contract
 
     return replace(
-        made,
-        draw=lambda: whole().map,
+        contract,
+        build_source_map=lambda: load_source_map().map,
         files=0,
-        changed=lambda: whole().changed(),
-        has_hashes=lambda: whole().has_hashes(),
+        changed=lambda: load_source_map().changed(),
+        has_hashes=lambda: load_source_map().has_hashes(),
     )
 
 
-def _builds_of(document: Mapping[str, Any], near: Path) -> Iterator[Path]:
+def _build_info_paths(
+    document: Mapping[str, Any], artifact_path: Path
+) -> Iterator[Path]:
     """Yield the possible paths of the build-info file that belongs to an artifact.
 
     Hardhat 3 stores the build's id in the artifact. Hardhat 2 stores the path in an
     adjacent .dbg.json file.
     """
     if "buildInfoId" in document:
-        for folder in near.absolute().parents:
+        for folder in artifact_path.absolute().parents:
             yield folder / BUILD_INFO / f"{document['buildInfoId']}.output.json"
-    beside = near.with_name(f"{near.stem}.dbg.json")
-    if beside.exists():
+    debug_file = artifact_path.with_name(f"{artifact_path.stem}.dbg.json")
+    if debug_file.exists():
         # Resolve the path, because sources are searched in its parent folders.
-        yield (near.parent / str(read_json(beside).get("buildInfo", ""))).resolve()
+        yield (
+            artifact_path.parent / str(read_json(debug_file).get("buildInfo", ""))
+        ).resolve()
 
 
-@lru_cache(KEPT_BUILDS)
-def _built(path: Path, _changed: int) -> list[Compiled]:
+@lru_cache(BUILD_CACHE_SIZE)
+def _load_build_info(path: Path, _changed: int) -> list[CompiledContract]:
     return solidity_contracts(read_json(path, MAX_FILE_BYTES, MAX_DEPTH), path)
 
 
-def _numbers(
-    own: int, path: str, hashes: Mapping[str, Any], near: Path
+def _source_paths_by_id(
+    own_file_id: int, path: str, hashes: Mapping[str, Any], artifact_path: Path
 ) -> Mapping[int, str]:
     """Return a mapping from source id to path for an artifact's source files.
 
     The mapping is read from Foundry's build-info index. If the index is missing or
     ambiguous, the mapping holds only the contract's own file.
     """
-    found = []
-    for folder in near.absolute().parents[:MAX_PARENTS]:
+    file_ids = []
+    for folder in artifact_path.absolute().parents[:MAX_PARENTS]:
         for index in (folder / BUILD_INFO).glob("*.json"):
-            paths = _index(index, index.stat().st_mtime_ns)
-            if paths.get(own) == path and hashes.keys() <= set(paths.values()):
-                found.append({n: at for n, at in paths.items() if at in hashes})
-    return found[0] if found and all(at == found[0] for at in found) else {own: path}
+            paths = _read_source_index(index, index.stat().st_mtime_ns)
+            if paths.get(own_file_id) == path and hashes.keys() <= set(paths.values()):
+                file_ids.append({n: at for n, at in paths.items() if at in hashes})
+    return (
+        file_ids[0]
+        if file_ids and all(at == file_ids[0] for at in file_ids)
+        else {own_file_id: path}
+    )
 
 
-@lru_cache(KEPT_BUILDS)
-def _index(path: Path, _changed: int) -> Mapping[int, str]:
+@lru_cache(BUILD_CACHE_SIZE)
+def _read_source_index(path: Path, _changed: int) -> Mapping[int, str]:
     try:
         document = read_json(path, MAX_FILE_BYTES, MAX_DEPTH)
         return {int(n): at for n, at in document["source_id_to_path"].items()}
-    except (Unreadable, LookupError, TypeError, AttributeError, ValueError):
+    except (UnreadableInputError, LookupError, TypeError, AttributeError, ValueError):
         return {}

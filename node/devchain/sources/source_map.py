@@ -20,10 +20,10 @@ REVERT_SEARCH_STEPS = 16
 All checks in a contract jump to the same REVERT instruction, so that instruction does
 not identify the check.
 """
-CHOICE = re.compile(r"(?:if|elif|for|while|require|assert)\b")
+BRANCH_KEYWORD_PATTERN = re.compile(r"(?:if|elif|for|while|require|assert)\b")
 """Matches the keyword that begins a branching statement."""
 SHARED = "fallback function"
-REFUSALS = frozenset({0xFD, 0xFE})
+FAILING_OPCODES = frozenset({0xFD, 0xFE})
 """The opcodes REVERT and INVALID, with which a contract fails deliberately."""
 MAX_PARENTS = 5
 """Maximum number of folders above an artifact that are searched for source files."""
@@ -49,7 +49,7 @@ class SourceFile:
     path: str
     text: tuple[str, ...] = ()
 
-    def shown(self, line: int) -> str:
+    def line_text(self, line: int) -> str:
         """Return the stripped text of the 1-based `line`."""
         return self.text[line - 1].strip() if line <= len(self.text) else ""
 
@@ -95,7 +95,7 @@ class SourceMap:
     creation: "SourceMap | None" = None
     """The source map of the contract's creation code, if it is known."""
 
-    def is_of(self, code: bytes) -> bool:
+    def matches_code(self, code: bytes) -> bool:
         """Return whether `code` starts with this contract's bytecode, ignoring the
         bytes that deployment or linking fills in.
         """
@@ -130,44 +130,48 @@ class SourceMap:
         revert data.
         """
         if self.find_failure is not None:
-            found = self.find_failure(counters, output)
-            return _shown(*found) if found else None
-        counter = self._origin(counters)
+            failure = self.find_failure(counters, output)
+            return _format_location(*failure) if failure else None
+        counter = self._failure_counter(counters)
         if counter is None:
             return None
-        mapped = counter if counter in self.lines else self._before(counter)
+        mapped = (
+            counter if counter in self.lines else self._nearest_mapped_counter(counter)
+        )
         if mapped is None or mapped not in counters:
             # The nearest instruction with a source line was not executed, so its line
             # would mislead.
             return None
         kind = self.failures.get(counter, "")
-        return _shown(self.file_at(mapped), self.lines[mapped], kind)
+        return _format_location(self.file_at(mapped), self.lines[mapped], kind)
 
     def last_statement(self, counters: Sequence[int]) -> str | None:
         """Describe the last statement that ran; `counters` are newest first."""
-        known = (at for at in counters if at in self.lines and at not in self.headers)
-        counter = next(known, self._whole(counters))
+        body_counters = (
+            at for at in counters if at in self.lines and at not in self.headers
+        )
+        counter = next(body_counters, self._last_header_counter(counters))
         if counter is None or counter not in self.lines:
             return None
-        return _shown(self.file_at(counter), self.lines[counter])
+        return _format_location(self.file_at(counter), self.lines[counter])
 
-    def _origin(self, counters: Sequence[int]) -> int | None:
+    def _failure_counter(self, counters: Sequence[int]) -> int | None:
         """Return the program counter that best explains a failure, or None.
 
         After a REVERT or INVALID, choose the last executed check that is listed in
         `self.failures`. For other failures, or if `self.failures` is empty, choose the
         last executed instruction that belongs to a statement.
         """
-        is_refusal = bool(counters) and self.runtime[counters[0]] in REFUSALS
+        is_refusal = bool(counters) and self.runtime[counters[0]] in FAILING_OPCODES
         if self.failures and is_refusal:
             last = counters[:REVERT_SEARCH_STEPS]
             marked = (at for at in last if self.failures.get(at, SHARED) != SHARED)
         else:
-            known = self.lines.keys() - self.headers
-            marked = (at for at in counters if at in known)
-        return next(marked, self._whole(counters))
+            body_counters = self.lines.keys() - self.headers
+            marked = (at for at in counters if at in body_counters)
+        return next(marked, self._last_header_counter(counters))
 
-    def _whole(self, counters: Sequence[int]) -> int | None:
+    def _last_header_counter(self, counters: Sequence[int]) -> int | None:
         """Return the last executed program counter that maps to a function's header.
 
         A call fails in the header if its arguments are invalid, or if it sends ether to
@@ -175,15 +179,15 @@ class SourceMap:
         """
         return next((at for at in counters if at in self.headers), None)
 
-    def _before(self, counter: int) -> int | None:
+    def _nearest_mapped_counter(self, counter: int) -> int | None:
         """Return the nearest program counter at or before `counter` that maps to a
         source line.
         """
         return max((at for at in self.lines if at <= counter), default=None)
 
 
-def _shown(file: SourceFile, line: int, kind: str = "") -> str:
-    parts = [f"{file.path}:{line}", f"({kind})" if kind else "", file.shown(line)]
+def _format_location(file: SourceFile, line: int, kind: str = "") -> str:
+    parts = [f"{file.path}:{line}", f"({kind})" if kind else "", file.line_text(line)]
     return " ".join(part for part in parts if part)
 
 
@@ -202,14 +206,14 @@ def find_source(name: str, near: Path) -> Path | None:
     return None
 
 
-LONGEST_GAP = bytes(20)
+ZERO_ADDRESS_GAP = bytes(20)
 """Twenty zero bytes, the size of an address. In compiled bytecode, twenty or more zeros
 may be a placeholder for a library address or an immutable variable.
 """
 
 
 @dataclass(frozen=True)
-class Compiled:
+class CompiledContract:
     """A compiled contract: its ABI, its code and a lazily built source map.
 
     Building the map visits every instruction. Deferring it until a line is needed keeps
@@ -222,7 +226,7 @@ class Compiled:
     creation: str
     """The creation code in hex, with a placeholder for each unlinked library."""
     runtime: str
-    draw: Callable[[], SourceMap] = field(repr=False, compare=False)
+    build_source_map: Callable[[], SourceMap] = field(repr=False, compare=False)
     files: int = 1
     """Number of source files that the source map covers. If a contract is loaded twice,
     the version that covers more files is preferred.
@@ -234,13 +238,15 @@ class Compiled:
     """Returns whether `changed` compares the sources' content, not just their age."""
     artifact: Path | None = field(default=None, compare=False)
     """The file that the contract was read from; None if it was compiled on demand."""
-    siblings: "Sequence[Compiled]" = field(default=(), repr=False, compare=False)
+    siblings: "Sequence[CompiledContract]" = field(
+        default=(), repr=False, compare=False
+    )
     """All contracts in the same compiler output."""
     libraries: Mapping[str, str] = field(default_factory=dict, compare=False)
     """Maps link placeholders to the libraries' full names, if the output has them."""
 
     @classmethod
-    def of(cls, known: SourceMap) -> "Compiled":
+    def from_source_map(cls, known: SourceMap) -> "CompiledContract":
         """Return the contract for an already built source map."""
         creation = known.creation.runtime.hex() if known.creation else ""
         code = creation, known.runtime.hex()
@@ -256,27 +262,27 @@ class Compiled:
         """The source map of the runtime code. Its `creation` field holds the source map
         of the creation code.
         """
-        return self.draw()
+        return self.build_source_map()
 
     @cached_property
-    def _beginnings(self) -> tuple[bytes, bytes]:
-        return _beginning(self.runtime), _beginning(self.creation)
+    def _code_prefixes(self) -> tuple[bytes, bytes]:
+        return _code_prefix(self.runtime), _code_prefix(self.creation)
 
-    def runs(self, code: bytes) -> bool:
+    def matches_runtime_code(self, code: bytes) -> bool:
         """Return whether `code` is the deployed code of this contract."""
-        is_likely = bool(self.runtime) and code.startswith(self._beginnings[0])
-        return is_likely and self.map.is_of(code)
+        is_likely = bool(self.runtime) and code.startswith(self._code_prefixes[0])
+        return is_likely and self.map.matches_code(code)
 
-    def is_made_by(self, code: bytes) -> bool:
+    def matches_creation_code(self, code: bytes) -> bool:
         """Return whether `code` is this contract's creation code plus any arguments."""
-        made = code.startswith(self._beginnings[1]) and self.map.creation
-        return bool(made and made.is_of(code))
+        creation_map = code.startswith(self._code_prefixes[1]) and self.map.creation
+        return bool(creation_map and creation_map.matches_code(code))
 
 
-def _beginning(code: str) -> bytes:
+def _code_prefix(code: str) -> bytes:
     """Return the part of the bytecode before the first placeholder for a library or an
     immutable. That part is the same in every deployment.
     """
-    whole = code.removeprefix("0x").partition("_")[0]
-    raw = bytes.fromhex(whole[: len(whole) // 2 * 2])
-    return raw.partition(LONGEST_GAP)[0]
+    unlinked_hex = code.removeprefix("0x").partition("_")[0]
+    raw = bytes.fromhex(unlinked_hex[: len(unlinked_hex) // 2 * 2])
+    return raw.partition(ZERO_ADDRESS_GAP)[0]

@@ -21,32 +21,32 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.common.documents import (
-    Unreadable,
+    UnreadableInputError,
     cache_folder,
     parse_json,
     read_json,
     read_text,
 )
-from chandlery.common.installed import how_to_get
+from chandlery.common.installed import install_hint
 from chandlery.node.devchain.sources.files import is_newer, save_cached
-from chandlery.node.devchain.sources.solidity import instructions_of
+from chandlery.node.devchain.sources.solidity import disassemble
 from chandlery.node.devchain.sources.source_map import (
-    CHOICE,
+    BRANCH_KEYWORD_PATTERN,
     JUMPI,
     MIN_CODE_BYTES,
-    Compiled,
+    CompiledContract,
     SourceFile,
     SourceMap,
     SourcesError,
     find_source,
 )
 
-IMPORT = re.compile(
+IMPORT_PATTERN = re.compile(
     r"^(?:import[ \t]+(?P<whole>[\w.]+)"
     r"|from[ \t]+(?P<dots>\.*)(?P<module>[\w.]*)[ \t]+import[ \t]+\(?\s*(?P<name>\w+))",
     re.MULTILINE,
 )
-BUILTIN = ("ethereum.ercs", "math")
+BUILTIN_MODULE_PREFIXES = ("ethereum.ercs", "math")
 """Name prefixes of Vyper's built-in modules, which get no file number in source maps.
 """
 SUFFIXES = (".vy", ".vyi", ".json")
@@ -57,42 +57,42 @@ is 0 unless the instruction maps to a top-level definition.
 """
 
 
-def vyper_contracts(document: Mapping[str, Any], near: Path) -> list[Compiled]:
+def vyper_contracts(document: Mapping[str, Any], near: Path) -> list[CompiledContract]:
     """Return the contracts in Vyper output that was read from the file `near`.
 
     Raises ValueError, LookupError, TypeError or AttributeError for other documents.
     """
-    modules = _Modules(near)
-    found = []
+    modules = _ModuleNumbering(near)
+    contracts = []
     for name, entry in document.items():
         if name == "version":
             continue
-        known = _source_map(name, entry, modules)
-        made = Compiled.of(known)
+        source_map = _source_map(name, entry, modules)
+        contract = CompiledContract.from_source_map(source_map)
         creation = entry["bytecode"].removeprefix("0x")
-        changed = partial(_changed, name, near)
-        found.append(replace(made, creation=creation, changed=changed))
-    return found
+        changed = partial(_changed_sources, name, near)
+        contracts.append(replace(contract, creation=creation, changed=changed))
+    return contracts
 
 
-def _changed(name: str, output: Path) -> list[str]:
+def _changed_sources(name: str, output: Path) -> list[str]:
     """Return the contract's source files that are newer than the compiler's output."""
-    own = (
-        at for at in modules_of({name: {}}, output) if "site-packages" not in at.parts
+    project_files = (
+        at for at in module_paths({name: {}}, output) if "site-packages" not in at.parts
     )
-    return [_relative(path) for path in own if is_newer(path, output)]
+    return [_relative(path) for path in project_files if is_newer(path, output)]
 
 
-def modules_of(document: Mapping[str, Any], near: Path) -> list[Path]:
+def module_paths(document: Mapping[str, Any], near: Path) -> list[Path]:
     """Return the paths of the compiled sources and their imports, where found."""
-    modules = _Modules(near)
+    modules = _ModuleNumbering(near)
     for name in document:
         if name != "version":
-            modules.begin(name)
+            modules.register_contract(name)
     return modules.paths
 
 
-class _Modules:
+class _ModuleNumbering:
     """Assigns each Vyper source file the number that the compiler's source maps use."""
 
     def __init__(self, near: Path) -> None:
@@ -100,15 +100,15 @@ class _Modules:
         self._numbers: dict[Path, int] = {}
         self._files: dict[int, SourceFile] = {}
 
-    def begin(self, name: str) -> int:
+    def register_contract(self, name: str) -> int:
         """Assign numbers to the contract file `name` and then to the files it imports.
 
         Return the number of the contract file.
         """
-        found = find_source(name, self._near)
-        if found is None:
+        source_path = find_source(name, self._near)
+        if source_path is None:
             return self._add(Path(name), SourceFile(name))
-        return self._read(found, name, found.parent)
+        return self._read(source_path, name, source_path.parent)
 
     @property
     def paths(self) -> list[Path]:
@@ -124,24 +124,24 @@ class _Modules:
         self._files.setdefault(number, file)
         return number
 
-    def _read(self, path: Path, shown: str, top: Path) -> int:
+    def _read(self, path: Path, display_path: str, top: Path) -> int:
         resolved = path.resolve()
         is_known = resolved in self._numbers
-        number = self._add(resolved, SourceFile(shown, _text(path)))
+        number = self._add(resolved, SourceFile(display_path, _text(path)))
         if not is_known and path.suffix != ".json":
             text = "\n".join(self._files[number].text)
             for module in _imports(text):
-                self._follow(path.parent, top, *module)
+                self._follow_import(path.parent, top, *module)
         return number
 
-    def _follow(self, folder: Path, top: Path, dots: int, module: str) -> None:
-        below = module.replace(".", "/")
-        places = [top, Path(), *map(Path, sys.path)]
+    def _follow_import(self, folder: Path, top: Path, dots: int, module: str) -> None:
+        module_path = module.replace(".", "/")
+        search_dirs = [top, Path(), *map(Path, sys.path)]
         if dots:
-            places = [folder / ("../" * (dots - 1))]
+            search_dirs = [folder / ("../" * (dots - 1))]
         for suffix in SUFFIXES:
-            for place in places:
-                path = place / (below + suffix)
+            for search_dir in search_dirs:
+                path = search_dir / (module_path + suffix)
                 if path.is_file():
                     self._read(path, _relative(path), top)
                     return
@@ -149,24 +149,26 @@ class _Modules:
 
 def _imports(text: str) -> Iterator[tuple[int, str]]:
     """Yield the number of leading dots and the module of each import, in order."""
-    for found in IMPORT.finditer(text):
-        if found["whole"]:
-            dots, module = 0, found["whole"]
+    for match in IMPORT_PATTERN.finditer(text):
+        if match["whole"]:
+            dots, module = 0, match["whole"]
         else:
-            dots = len(found["dots"])
-            module = ".".join(part for part in (found["module"], found["name"]) if part)
-        if dots or not module.startswith(BUILTIN):
+            dots = len(match["dots"])
+            module = ".".join(part for part in (match["module"], match["name"]) if part)
+        if dots or not module.startswith(BUILTIN_MODULE_PREFIXES):
             yield dots, module
 
 
 def _relative(path: Path) -> str:
     """Return `path` relative to the working directory if it is inside it."""
-    resolved, here = path.resolve(), Path.cwd()
-    return str(resolved.relative_to(here) if here in resolved.parents else resolved)
+    resolved, cwd = path.resolve(), Path.cwd()
+    return str(resolved.relative_to(cwd) if cwd in resolved.parents else resolved)
 
 
-def _source_map(name: str, entry: Mapping[str, Any], modules: _Modules) -> SourceMap:
-    own = modules.begin(name)
+def _source_map(
+    name: str, entry: Mapping[str, Any], modules: _ModuleNumbering
+) -> SourceMap:
+    main_module = modules.register_contract(name)
     # Up to Vyper 0.3, there is only a map of the runtime code.
     runtime = entry.get("source_map_runtime") or entry["source_map"]
     creation = entry["source_map"] if "source_map_runtime" in entry else None
@@ -174,48 +176,54 @@ def _source_map(name: str, entry: Mapping[str, Any], modules: _Modules) -> Sourc
         "name": Path(name).stem,
         "abi": tuple(entry.get("abi", ())),
     }
-    made = None
+    creation_map = None
     if creation is not None:
-        made = _code_map(name, entry["bytecode"], creation, (own, modules), described)
+        creation_map = _code_map(
+            name, entry["bytecode"], creation, (main_module, modules), described
+        )
     code = entry["bytecode_runtime"]
     if len(code) < 2 * MIN_CODE_BYTES:
         raise ValueError(f"{name} has no runtime code")
-    described["creation"] = made
-    return _code_map(name, code, runtime, (own, modules), described)
+    described["creation"] = creation_map
+    return _code_map(name, code, runtime, (main_module, modules), described)
 
 
 def _code_map(
     name: str,
     code: str,
     positions: Mapping[str, Any],
-    modules: tuple[int, _Modules],
+    modules: tuple[int, _ModuleNumbering],
     described: Mapping[str, Any],
 ) -> SourceMap:
-    own, known = modules
-    places = {int(at): w for at, w in positions["pc_pos_map"].items() if w}
+    main_module, module_table = modules
+    source_ranges = {int(at): w for at, w in positions["pc_pos_map"].items() if w}
     nodes = positions.get("pc_ast_map") or {}
     numbers = {int(at): node[0] for at, node in nodes.items()}
     lines, files = {}, {}
     spans: dict[int, Span] = {}
-    for counter, (line, column, last_line, end) in places.items():
-        number = numbers.get(counter, own)
-        file = known.get(number)
+    for counter, (line, column, last_line, end) in source_ranges.items():
+        number = numbers.get(counter, main_module)
+        file = module_table.get(number)
         if file is None or (
             line == last_line and _is_name(file.text, line, column, end)
         ):
             continue
         lines[counter] = int(line)
-        if number != own:
+        if number != main_module:
             files[counter] = file
         spans[counter] = (number, int(line), int(last_line) if column == 0 else 0)
     raw = bytes.fromhex(code.removeprefix("0x"))
     branches, pushed = {}, 0
-    for at, opcode, _, number in instructions_of(raw):
-        if opcode == JUMPI and at in lines:
-            line, column, *_ = places[at]
-            text = (files.get(at) or known.get(own) or SourceFile(name)).text
-            if line <= len(text) and CHOICE.match(text[line - 1][column:]):
-                branches[at] = column, pushed
+    for pc, opcode, _, number in disassemble(raw):
+        if opcode == JUMPI and pc in lines:
+            line, column, *_ = source_ranges[pc]
+            text = (
+                files.get(pc) or module_table.get(main_module) or SourceFile(name)
+            ).text
+            if line <= len(text) and BRANCH_KEYWORD_PATTERN.match(
+                text[line - 1][column:]
+            ):
+                branches[pc] = column, pushed
         pushed = number
     return SourceMap(
         path=name,
@@ -223,9 +231,9 @@ def _code_map(
         branches=branches,
         lines=lines,
         failures={int(at): str(w) for at, w in positions["error_map"].items()},
-        text=(known.get(own) or SourceFile(name)).text,
+        text=(module_table.get(main_module) or SourceFile(name)).text,
         files=files,
-        headers=_headers(spans),
+        headers=_definition_counters(spans),
         **described,
     )
 
@@ -239,7 +247,7 @@ def _is_name(text: Sequence[str], line: int, column: int, end: int) -> bool:
     return line <= len(text) and text[line - 1][column:end].isidentifier()
 
 
-def _headers(spans: Mapping[int, Span]) -> frozenset[int]:
+def _definition_counters(spans: Mapping[int, Span]) -> frozenset[int]:
     """Return the program counters that map to a whole definition, not to a statement.
 
     A definition is a module, a function, or the getter of a public variable. For a very
@@ -249,12 +257,14 @@ def _headers(spans: Mapping[int, Span]) -> frozenset[int]:
     tops = {
         (file, line, last) for file, line, last in spans.values() if last > line > 1
     }
-    named = {(file, line) for file, line, _ in tops}
-    inside = {(file, line) for file, line, last in spans.values() if not last} - named
+    header_lines = {(file, line) for file, line, _ in tops}
+    inner_lines = {
+        (file, line) for file, line, last in spans.values() if not last
+    } - header_lines
     with_statements = {
         (file, line)
         for file, line, last in tops
-        if any((file, at) in inside for at in range(line + 1, last + 1))
+        if any((file, at) in inner_lines for at in range(line + 1, last + 1))
     }
     return frozenset(
         counter
@@ -266,7 +276,7 @@ def _headers(spans: Mapping[int, Span]) -> frozenset[int]:
 def _text(path: Path) -> tuple[str, ...]:
     try:
         return tuple(read_text(path).splitlines())
-    except Unreadable:
+    except UnreadableInputError:
         return ()
 
 
@@ -279,65 +289,73 @@ MAX_DEPTH = 500
 MAX_BYTES = 64 * 1024 * 1024
 
 
-_LOADED: dict[tuple[Path, str], tuple[dict[str, str], list[Compiled]]] = {}
+_LOADED_CONTRACTS: dict[
+    tuple[Path, str], tuple[dict[str, str], list[CompiledContract]]
+] = {}
 """The digests of the inputs and the contracts of each source that this process used."""
 
 
-def compile_vyper(source: Path, root: Path, modules: Iterable[Path]) -> list[Compiled]:
+def compile_vyper(
+    source: Path, root: Path, modules: Iterable[Path]
+) -> list[CompiledContract]:
     """Compile the file `source` in the project `root`, or load its cached output.
 
     `modules` are the project's Vyper files. Raises SourcesError with the compiler's
     message.
     """
     name = os.path.relpath(source, root)
-    near = root.absolute() / "compiled.json"
+    artifact_path = root.absolute() / "compiled.json"
     read = {str(path.absolute()) for path in (source, *modules)}
-    files, contracts = _LOADED.get((near, name), ({}, []))
+    files, contracts = _LOADED_CONTRACTS.get((artifact_path, name), ({}, []))
     if read <= files.keys() and files == _digests(files):
         return contracts
-    cached = _kept(_file_of(source), read)
-    document = cached or _compiled(name, root)
-    files = _digests(read | {str(path) for path in modules_of(document, near)})
+    cached = _cached_output(_cache_file_path(source), read)
+    document = cached or _run_vyper(name, root)
+    files = _digests(
+        read | {str(path) for path in module_paths(document, artifact_path)}
+    )
     if cached is None:
-        entry = {"compiler": _version(), "files": files, "told": document}
-        save_cached(_file_of(source), entry)
+        entry = {"compiler": _compiler_version(), "files": files, "told": document}
+        save_cached(_cache_file_path(source), entry)
     if source.suffix == ".vyi":
         contracts = [interface_only(name, tuple(document[name]["abi"]))]
     else:
         contracts = [
-            replace(at, changed=list) for at in vyper_contracts(document, near)
+            replace(at, changed=list) for at in vyper_contracts(document, artifact_path)
         ]
-    _LOADED[near, name] = files, contracts
+    _LOADED_CONTRACTS[artifact_path, name] = files, contracts
     return contracts
 
 
-def interface_only(path: str, abi: tuple[Mapping[str, Any], ...]) -> Compiled:
+def interface_only(path: str, abi: tuple[Mapping[str, Any], ...]) -> CompiledContract:
     """Return a contract that has an ABI but no code."""
-    return Compiled.of(SourceMap(path, b"", {}, {}, (), name=Path(path).stem, abi=abi))
+    return CompiledContract.from_source_map(
+        SourceMap(path, b"", {}, {}, (), name=Path(path).stem, abi=abi)
+    )
 
 
-def _compiled(name: str, root: Path) -> dict[str, Any]:
+def _run_vyper(name: str, root: Path) -> dict[str, Any]:
     command = [sys.executable, "-m", "vyper"]
     if importlib.util.find_spec("vyper") is None:
         program = shutil.which("vyper")
         if program is None:
             raise SourcesError(
                 f"{name} has to be compiled, and there is no Vyper compiler: "
-                + how_to_get("vyper")
+                + install_hint("vyper")
             )
         command = [program]
     is_interface = name.endswith(".vyi")
     command += ["-f", "abi" if is_interface else "combined_json", name]
-    ended = subprocess.run(
+    completed = subprocess.run(
         command, cwd=root, capture_output=True, text=True, timeout=TIMEOUT_S
     )
-    if ended.returncode:
-        raise SourcesError(f"{name} cannot be compiled:\n{ended.stderr.strip()}")
-    found = parse_json(ended.stdout, f"Vyper's output for {name}", MAX_DEPTH)
-    return {name: {"abi": found}} if is_interface else dict(found)
+    if completed.returncode:
+        raise SourcesError(f"{name} cannot be compiled:\n{completed.stderr.strip()}")
+    output = parse_json(completed.stdout, f"Vyper's output for {name}", MAX_DEPTH)
+    return {name: {"abi": output}} if is_interface else dict(output)
 
 
-def _version() -> str:
+def _compiler_version() -> str:
     """Return a string that identifies the installed Vyper compiler.
 
     The string is the Python package's version. If the package is not installed, it is
@@ -350,29 +368,29 @@ def _version() -> str:
         return f"{program} {program.stat().st_mtime_ns}" if program.name else ""
 
 
-def _file_of(source: Path) -> Path:
+def _cache_file_path(source: Path) -> Path:
     name = hashlib.sha256(str(source.absolute()).encode()).hexdigest()[:32]
     return cache_folder("vyper") / f"{name}.json"
 
 
 def _digests(files: Iterable[str]) -> dict[str, str]:
-    found = {}
+    digests = {}
     for name in sorted(files):
         try:
-            found[name] = hashlib.sha256(Path(name).read_bytes()).hexdigest()
+            digests[name] = hashlib.sha256(Path(name).read_bytes()).hexdigest()
         except OSError:
-            found[name] = ""
-    return found
+            digests[name] = ""
+    return digests
 
 
-def _kept(path: Path, read: set[str]) -> dict[str, Any] | None:
+def _cached_output(path: Path, read: set[str]) -> dict[str, Any] | None:
     """Return the cached compiler output if all of its inputs are unchanged."""
     try:
-        known = read_json(path, MAX_BYTES, MAX_DEPTH)
-        files: Mapping[str, str] = known["files"]
-        is_same = known["compiler"] == _version() and read <= files.keys()
+        cached = read_json(path, MAX_BYTES, MAX_DEPTH)
+        files: Mapping[str, str] = cached["files"]
+        is_same = cached["compiler"] == _compiler_version() and read <= files.keys()
         if is_same and files == _digests(files):
-            return dict(known["told"])
-    except (Unreadable, LookupError, TypeError, AttributeError):
+            return dict(cached["told"])
+    except (UnreadableInputError, LookupError, TypeError, AttributeError):
         pass
     return None

@@ -33,14 +33,14 @@ from chandlery.node.chain.hardforks import GAS_PER_BLOB, BlobRules, Hardfork
 from chandlery.node.chain.transaction import Authorization, Transaction
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.execution.executor import (
-    BEACON_ROOTS,
-    CONSOLIDATIONS,
-    HISTORY,
+    BEACON_ROOTS_CONTRACT,
+    CONSOLIDATIONS_CONTRACT,
+    HISTORY_CONTRACT,
     SYSTEM_ADDRESS,
-    WITHDRAWALS,
+    WITHDRAWALS_CONTRACT,
     BlockEnv,
     ErrorKind,
-    Executed,
+    ExecutionResult,
     ExecutionTimeout,
     ExecutorFailed,
 )
@@ -51,7 +51,7 @@ from chandlery.node.execution.reference.machine import (
     CodeTooLarge,
     ReferenceComputation,
     ReferenceState,
-    TimeLimit,
+    TimeLimitExceeded,
 )
 from chandlery.node.execution.reference.opcodes import Message
 from chandlery.node.execution.reference.store import StateStore, StoredHead
@@ -59,8 +59,8 @@ from chandlery.node.execution.reference.world import StoreAdditions, WorldState
 from chandlery.node.execution.validation import (
     DELEGATION_PREFIX,
     MAX_NONCE,
-    Admitted,
     TransactionError,
+    ValidatedTransaction,
     floor_gas,
     intrinsic_gas,
     is_delegation,
@@ -75,7 +75,7 @@ from chandlery.node.primitives.types import ZERO_ADDRESS, ZERO_HASH, Address, Ha
 REFUND_QUOTIENT = 5
 REFUND_AUTHORIZATION = 25_000 - 12_500
 
-REASONS: dict[type[Exception], str] = {
+ERROR_MESSAGES: dict[type[Exception], str] = {
     exceptions.Revert: "revert",
     exceptions.OutOfGas: "out of gas",
     exceptions.InsufficientStack: "stack underflow",
@@ -104,13 +104,15 @@ class TransactionOutcome(NamedTuple):
     frame: Any
 
 
-def run_transaction(state: ReferenceState, admitted: Admitted) -> TransactionOutcome:
+def run_transaction(
+    state: ReferenceState, admitted: ValidatedTransaction
+) -> TransactionOutcome:
     """Execute a valid transaction and finalize its state changes."""
     with DEEP_RECURSION:
         return _run(state, admitted)
 
 
-def _run(state: ReferenceState, admitted: Admitted) -> TransactionOutcome:
+def _run(state: ReferenceState, admitted: ValidatedTransaction) -> TransactionOutcome:
     tx, sender = admitted.tx, admitted.sender
     world = state.world
     base_fee = state.execution_context.base_fee_per_gas
@@ -119,31 +121,34 @@ def _run(state: ReferenceState, admitted: Admitted) -> TransactionOutcome:
     world.add_balance(sender, -tx.gas_limit * price - blobs)
     state.increment_nonce(sender)
     frame = run_message(state, admitted, price)
-    gas_used = gas_used_by(tx, frame, state.execution_context.rules.fork)
+    gas_used = gas_used_after_refunds(tx, frame, state.execution_context.rules.fork)
     _credit(world, sender, (tx.gas_limit - gas_used) * price)
     _credit(world, state.coinbase, gas_used * (price - base_fee))
-    for at in frame.get_accounts_for_deletion():
-        world.delete(at)
+    for address in frame.get_accounts_for_deletion():
+        world.delete(address)
     world.end_transaction()
-    return outcome_of(frame, gas_used)
+    return frame_outcome(frame, gas_used)
 
 
-def _credit(world: WorldState, at: Address, amount: int) -> None:
-    world.add_balance(at, min(amount, MAX_WORD - world.get(at).balance))
+def _credit(world: WorldState, address: Address, amount: int) -> None:
+    world.add_balance(address, min(amount, MAX_WORD - world.get(address).balance))
 
 
-def run_message(state: ReferenceState, admitted: Admitted, price: int) -> Any:
+def run_message(
+    state: ReferenceState, admitted: ValidatedTransaction, price: int
+) -> Any:
     """Run a transaction's call or contract creation, and return the finished call
     frame. The caller must already have charged the sender for gas and incremented the
     sender's nonce.
     """
     tx, sender = admitted.tx, admitted.sender
     context = CancunTransactionContext(price, sender, tx.blob_hashes)
-    _warm_up(state, tx, sender)
+    _warm_addresses(state, tx, sender)
     refund = sum(
-        _authorize(state, authorization) for authorization in tx.authorizations
+        _apply_authorization(state, authorization)
+        for authorization in tx.authorizations
     )
-    message = _message_of(state, tx, sender, refund)
+    message = _build_message(state, tx, sender, refund)
     if not message.is_create:
         return state.computation_class.apply_message(state, message, context)
     state.mark_address_warm(message.storage_address)
@@ -155,11 +160,11 @@ def run_message(state: ReferenceState, admitted: Admitted, price: int) -> Any:
     return state.computation_class.apply_create_message(state, message, context)
 
 
-def outcome_of(frame: Any, gas_used: int) -> TransactionOutcome:
+def frame_outcome(frame: Any, gas_used: int) -> TransactionOutcome:
     """Convert a finished call frame to a transaction outcome."""
     error = ""
     if frame._error is not None:
-        error = reason_of(frame._error)
+        error = error_message(frame._error)
     created = b""
     if frame.msg.is_create and not error:
         created = frame.msg.storage_address
@@ -170,27 +175,29 @@ def outcome_of(frame: Any, gas_used: int) -> TransactionOutcome:
     return TransactionOutcome(gas_used, logs, created, frame.output, error, frame)
 
 
-def gas_used_by(tx: Transaction, frame: Any, fork: Hardfork = Hardfork.PRAGUE) -> int:
+def gas_used_after_refunds(
+    tx: Transaction, frame: Any, fork: Hardfork = Hardfork.PRAGUE
+) -> int:
     """Return the gas used after refunds, but at least the EIP-7623 floor."""
     used = tx.gas_limit - frame._gas_meter.gas_remaining
     refund = min(frame.get_gas_refund(), used // REFUND_QUOTIENT)
     return int(max(used - refund, floor_gas(tx.data, fork)))
 
 
-def _warm_up(state: ReferenceState, tx: Transaction, sender: Address) -> None:
+def _warm_addresses(state: ReferenceState, tx: Transaction, sender: Address) -> None:
     state.mark_address_warm(sender)
     if state.execution_context.rules.fork >= Hardfork.SHANGHAI:
         # The coinbase address starts warm (EIP-3651).
         state.mark_address_warm(state.coinbase)
     if tx.to is not None:
         state.mark_address_warm(tx.to)
-    for at, slots in tx.access_list:
-        state.mark_address_warm(at)
+    for address, slots in tx.access_list:
+        state.mark_address_warm(address)
         for slot in slots:
-            state.mark_storage_warm(at, int.from_bytes(slot, "big"))
+            state.mark_storage_warm(address, int.from_bytes(slot, "big"))
 
 
-def _message_of(
+def _build_message(
     state: ReferenceState, tx: Transaction, sender: Address, refund: int
 ) -> Message:
     fork = state.execution_context.rules.fork
@@ -211,7 +218,7 @@ def _message_of(
     return message
 
 
-def _authorize(state: ReferenceState, authorization: Authorization) -> int:
+def _apply_authorization(state: ReferenceState, authorization: Authorization) -> int:
     """Apply one EIP-7702 authorization and return its gas refund. An invalid
     authorization is skipped.
     """
@@ -219,7 +226,7 @@ def _authorize(state: ReferenceState, authorization: Authorization) -> int:
     if authorization.chain_id not in (0, chain_id) or authorization.nonce >= MAX_NONCE:
         return 0
     try:
-        authority = authority_of(authorization)
+        authority = recover_authority(authorization)
     except SignatureError:
         return 0
     state.mark_address_warm(authority)
@@ -237,7 +244,7 @@ def _authorize(state: ReferenceState, authorization: Authorization) -> int:
     return refund
 
 
-def authority_of(authorization: Authorization) -> Address:
+def recover_authority(authorization: Authorization) -> Address:
     """Recover the signer of an EIP-7702 authorization. Raises SignatureError."""
     if authorization.y_parity > 1 or authorization.s > HALF_ORDER:
         raise SignatureError("y parity or s is out of range")
@@ -246,20 +253,22 @@ def authority_of(authorization: Authorization) -> Address:
         authorization.address,
         rlp.from_int(authorization.nonce),
     ]
-    words = authorization.r.to_bytes(32, "big") + authorization.s.to_bytes(32, "big")
+    signature_bytes = authorization.r.to_bytes(32, "big") + authorization.s.to_bytes(
+        32, "big"
+    )
     parity = bytes((authorization.y_parity,))
-    return recover(keccak256(b"\x05" + rlp.encode(fields)), words + parity)
+    return recover(keccak256(b"\x05" + rlp.encode(fields)), signature_bytes + parity)
 
 
-def reason_of(error: Exception) -> str:
+def error_message(error: Exception) -> str:
     """Return geth's error message for a failed frame, or "revert" for REVERT."""
-    return REASONS.get(type(error), "execution failed")
+    return ERROR_MESSAGES.get(type(error), "execution failed")
 
 
 SYSTEM_GAS = 30_000_000
 
 
-class Roots(NamedTuple):
+class ExecutionRoots(NamedTuple):
     """The header fields that result from executing a block."""
 
     state_root: Hash32
@@ -290,10 +299,10 @@ class BlockExecution:
 
     def __post_init__(self) -> None:
         self.state = ReferenceState(self.world, self.context)
-        self._system_call(BEACON_ROOTS, PARENT_BEACON_BLOCK_ROOT)
-        self._system_call(HISTORY, self.parent_hash)
+        self._system_call(BEACON_ROOTS_CONTRACT, PARENT_BEACON_BLOCK_ROOT)
+        self._system_call(HISTORY_CONTRACT, self.parent_hash)
 
-    def validate_for_block(self, admitted: Admitted) -> None:
+    def validate_for_block(self, admitted: ValidatedTransaction) -> None:
         """Check a transaction's gas limit and fees against the block's gas limit and
         base fees. Raises TransactionError.
         """
@@ -302,7 +311,7 @@ class BlockExecution:
             admitted.tx, context.base_fee_per_gas, context.gas_limit, blob_base_fee
         )
 
-    def validate(self, admitted: Admitted) -> None:
+    def validate(self, admitted: ValidatedTransaction) -> None:
         """Check a transaction against the block's limits and the sender's nonce,
         balance and code. Raises TransactionError.
         """
@@ -316,14 +325,14 @@ class BlockExecution:
             self.state.blob_base_fee,
         )
 
-    def has_room(self, admitted: Admitted) -> bool:
+    def has_room(self, admitted: ValidatedTransaction) -> bool:
         """Return whether the block has enough gas and blob space for a transaction."""
-        tx, most = admitted.tx, BlobRules.of(self.context.rules.fork).most
-        if self.blob_gas + tx.blob_gas > most * GAS_PER_BLOB:
+        tx, max_blobs = admitted.tx, BlobRules.for_fork(self.context.rules.fork).most
+        if self.blob_gas + tx.blob_gas > max_blobs * GAS_PER_BLOB:
             return False
         return self.total_gas + tx.gas_limit <= self.context.gas_limit
 
-    def run(self, raw: bytes, admitted: Admitted) -> TransactionOutcome:
+    def run(self, raw: bytes, admitted: ValidatedTransaction) -> TransactionOutcome:
         """Execute a transaction that has passed `validate` and `has_room`."""
         outcome = run_transaction(self.state, admitted)
         self.total_gas += outcome.gas_used
@@ -345,28 +354,30 @@ class BlockExecution:
         return outcome
 
     @contextmanager
-    def until(self, end: float) -> Iterator[None]:
+    def time_limit(self, end: float) -> Iterator[None]:
         """Limit the execution time inside the `with` block. Raise ExecutionTimeout if
         the EVM is still running at `end`, a `time.monotonic` value.
         """
         self.state.deadline = end
         try:
             yield
-        except TimeLimit:
+        except TimeLimitExceeded:
             raise ExecutionTimeout(
                 f"block {self.context.block_number} runs longer than its time limit"
             ) from None
         finally:
             self.state.deadline = inf
 
-    def try_run(self, raw: bytes, admitted: Admitted, time_s: float) -> None:
+    def try_run(
+        self, raw: bytes, admitted: ValidatedTransaction, time_s: float
+    ) -> None:
         """Run a transaction while building a block, and undo its changes if it times
         out or crashes the EVM. In both cases, raise TransactionError (UNBUILDABLE).
         """
         self.state.deadline = time.monotonic() + time_s
         try:
             self.run(raw, admitted)
-        except TimeLimit:
+        except TimeLimitExceeded:
             self.world.abandon_transaction()
             raise TransactionError(
                 ErrorKind.UNBUILDABLE, f"ran longer than {time_s:.1f} s"
@@ -379,24 +390,26 @@ class BlockExecution:
         finally:
             self.state.deadline = inf
 
-    def finish(self, parent_extra: bytes) -> tuple[Roots, StoreAdditions, "Finished"]:
+    def finish(
+        self, parent_extra: bytes
+    ) -> tuple[ExecutionRoots, StoreAdditions, "BlockOutcome"]:
         """Run the system calls that end a block, and compute the header's
         trie roots.
         """
-        self._system_call(WITHDRAWALS, b"")
-        self._system_call(CONSOLIDATIONS, b"")
+        self._system_call(WITHDRAWALS_CONTRACT, b"")
+        self._system_call(CONSOLIDATIONS_CONTRACT, b"")
         sealed = self.world.seal()
         validators = self._validators()
         extra = ValidatorSet(validators).digest if validators else parent_extra
-        roots = Roots(
-            state_root_of(self.world, sealed),
+        roots = ExecutionRoots(
+            header_state_root(self.world, sealed),
             list_root(self.raws),
             list_root(self.receipts),
             self.bloom.to_bytes(BLOOM_BYTES, "big"),
             self.total_gas,
             extra,
         )
-        return roots, sealed, Finished(validators, self._touched())
+        return roots, sealed, BlockOutcome(validators, self._touched_senders())
 
     def _validators(self) -> tuple[Address, ...] | None:
         # A development chain that was forked from a remote chain does not use the
@@ -405,26 +418,28 @@ class BlockExecution:
             return None
         return read_validators(lambda slot: self.world.slot(VALIDATOR_CONTRACT, slot))
 
-    def _touched(self) -> tuple[tuple[Address, int, int], ...]:
+    def _touched_senders(self) -> tuple[tuple[Address, int, int], ...]:
         accounts = [(at, self.world.get(at)) for at in self.senders]
         return tuple((at, a.nonce, a.balance) for at, a in accounts)
 
-    def _system_call(self, at: Address, data: bytes) -> None:
-        if error := call_system(self.state, at, data):
+    def _system_call(self, address: Address, data: bytes) -> None:
+        if error := call_system_contract(self.state, address, data):
             raise ExecutorFailed(
-                f"the system contract 0x{at.hex()} failed: {error!r}; "
+                f"the system contract 0x{address.hex()} failed: {error!r}; "
                 "its code in the genesis is not the code that its EIP specifies"
             )
 
 
-def call_system(state: ReferenceState, at: Address, data: bytes) -> Exception | None:
+def call_system_contract(
+    state: ReferenceState, at: Address, data: bytes
+) -> Exception | None:
     """Call a system contract and return its error, if any.
 
     The call is skipped if the contract has no code. It is also skipped before the hard
     fork that introduces the contract. Checking for code is not enough, because an
     imported state dump may contain the contract before that fork.
     """
-    since = Hardfork.CANCUN if at == BEACON_ROOTS else Hardfork.PRAGUE
+    since = Hardfork.CANCUN if at == BEACON_ROOTS_CONTRACT else Hardfork.PRAGUE
     code = state.world.code(at)
     if not code or state.execution_context.rules.fork < since:
         return None
@@ -436,14 +451,14 @@ def call_system(state: ReferenceState, at: Address, data: bytes) -> Exception | 
     return frame.error if frame.is_error else None
 
 
-def state_root_of(world: WorldState, sealed: StoreAdditions) -> Hash32:
+def header_state_root(world: WorldState, sealed: StoreAdditions) -> Hash32:
     """Return the state root for a block header. It is zero on a chain that was forked
     from a remote one, because the root of the complete state is unknown.
     """
     return ZERO_HASH if world.is_forked else sealed.root
 
 
-class Finished(NamedTuple):
+class BlockOutcome(NamedTuple):
     """The results of a block that the node tracks: the new validator set, and each
     sender's new nonce and balance.
     """
@@ -452,7 +467,7 @@ class Finished(NamedTuple):
     touched: tuple[tuple[Address, int, int], ...]
 
 
-class Uncommitted(NamedTuple):
+class UncommittedBlock(NamedTuple):
     """A block that was executed but is not committed yet, with the trie nodes and
     bytecode that it created.
     """
@@ -460,7 +475,7 @@ class Uncommitted(NamedTuple):
     block: Block
     sealed: StoreAdditions
     world: WorldState
-    executed: Executed
+    executed: ExecutionResult
 
     @property
     def head(self) -> StoredHead:
@@ -471,7 +486,7 @@ class Uncommitted(NamedTuple):
         )
 
 
-def context_of(
+def block_context(
     env: BlockEnv, chain_id: int, store: StateStore, root: Hash32
 ) -> BlockContext:
     """Return the EVM's block context for a block that runs on the state `root`."""
@@ -496,11 +511,11 @@ def context_of(
     )
 
 
-def executed_of(
-    digest: Hash32, root: Hash32, execution: BlockExecution, finished: Finished
-) -> Executed:
+def to_execution_result(
+    digest: Hash32, root: Hash32, execution: BlockExecution, finished: BlockOutcome
+) -> ExecutionResult:
     """Convert a finished execution to the executor interface's result type."""
-    return Executed(
+    return ExecutionResult(
         digest=digest,
         state_root=root,
         receipts=tuple(execution.receipts),
@@ -511,18 +526,21 @@ def executed_of(
     )
 
 
-def differences(roots: Roots, claimed: Sequence[object]) -> str:
+def root_mismatches(roots: ExecutionRoots, claimed: Sequence[object]) -> str:
     """Compare the computed `roots` with the values that a header claims. Return a
     description of the differences, or "" if there are none.
     """
     return ", ".join(
-        f"{name.replace('_', ' ')} is {_show(actual)}, not {_show(claim)}"
-        for name, actual, claim in zip(Roots._fields, roots, claimed, strict=True)
+        f"{name.replace('_', ' ')} is {_format_value(actual)}, not "
+        f"{_format_value(claim)}"
+        for name, actual, claim in zip(
+            ExecutionRoots._fields, roots, claimed, strict=True
+        )
         if actual != claim
     )
 
 
-def _show(value: object) -> str:
+def _format_value(value: object) -> str:
     if not isinstance(value, bytes):
         return str(value)
     return (

@@ -44,7 +44,10 @@ class Group:
     def add(self, frame: Any) -> None:
         """Add two points, which need not be in the subgroup. Raises VMError."""
         frame.consume_gas(self.add_gas, "BLS12 addition")
-        data, size = _exactly(frame.msg.data, 2 * self.point_bytes), self.point_bytes
+        data, size = (
+            _require_length(frame.msg.data, 2 * self.point_bytes),
+            self.point_bytes,
+        )
         frame.output = self._encode(
             self._decode(data[:size]) + self._decode(data[size:])
         )
@@ -52,7 +55,7 @@ class Group:
     def multiply(self, frame: Any) -> None:
         """Run a multi-scalar multiplication. Raises VMError."""
         size = self.point_bytes
-        items = _items(frame.msg.data, size + WORD_BYTES)
+        items = _split_items(frame.msg.data, size + WORD_BYTES)
         discount = self.discounts[min(len(items), len(self.discounts)) - 1]
         gas = len(items) * self.multiply_gas * discount // constants.MSM_MULTIPLIER
         frame.consume_gas(gas, "BLS12 multiplication")
@@ -63,7 +66,7 @@ class Group:
     def map(self, frame: Any) -> None:
         """Map a field element to a point of the subgroup. Raises VMError."""
         frame.consume_gas(self.map_gas, "BLS12 mapping")
-        element = _unpadded(_exactly(frame.msg.data, self.point_bytes // 2))
+        element = _strip_padding(_require_length(frame.msg.data, self.point_bytes // 2))
         frame.output = self._encode(self.map_to_point(element))
 
     def decode_in_subgroup(self, data: bytes) -> Any:
@@ -77,14 +80,14 @@ class Group:
         if not any(data):
             return self.points.identity()
         try:
-            return self.points.from_xy_bytes_unchecked_be(_unpadded(data))
+            return self.points.from_xy_bytes_unchecked_be(_strip_padding(data))
         except ValueError:
             raise VMError("the point is not on the curve") from None
 
     def _encode(self, point: Any) -> bytes:
         if point == self.points.identity():
             return bytes(self.point_bytes)
-        elements = _items(point.to_xy_bytes_be(), ELEMENT_BYTES)
+        elements = _split_items(point.to_xy_bytes_be(), ELEMENT_BYTES)
         return b"".join(PADDING + element for element in elements)
 
 
@@ -111,27 +114,27 @@ G2 = Group(
 def check_pairing(frame: Any) -> None:
     """Output 1 if the product of the pairings is 1, and otherwise 0. Raises VMError."""
     size = G1.point_bytes
-    pairs = _items(frame.msg.data, size + G2.point_bytes)
+    pairs = _split_items(frame.msg.data, size + G2.point_bytes)
     frame.consume_gas(GAS_PAIRING + GAS_PER_PAIR * len(pairs), "BLS12 pairing")
-    firsts = [G1.decode_in_subgroup(pair[:size]) for pair in pairs]
+    g1_points = [G1.decode_in_subgroup(pair[:size]) for pair in pairs]
     seconds = [G2.decode_in_subgroup(pair[size:]) for pair in pairs]
-    frame.output = int(GT.pairing_check(firsts, seconds)).to_bytes(WORD_BYTES)
+    frame.output = int(GT.pairing_check(g1_points, seconds)).to_bytes(WORD_BYTES)
 
 
-def _exactly(data: bytes, size: int) -> bytes:
+def _require_length(data: bytes, size: int) -> bytes:
     if len(data) != size:
         raise VMError("invalid input length")
     return data
 
 
-def _items(data: bytes, size: int) -> list[bytes]:
+def _split_items(data: bytes, size: int) -> list[bytes]:
     if not data or len(data) % size:
         raise VMError("invalid input length")
     return [data[at : at + size] for at in range(0, len(data), size)]
 
 
-def _unpadded(data: bytes) -> bytes:
-    elements = _items(data, PADDED_BYTES)
+def _strip_padding(data: bytes) -> bytes:
+    elements = _split_items(data, PADDED_BYTES)
     if any(int.from_bytes(element) >= PRIME for element in elements):
         raise VMError("invalid field element")
     return b"".join(element[len(PADDING) :] for element in elements)
@@ -160,24 +163,24 @@ def evaluate_point(frame: Any) -> None:
     Source: `verify_kzg_proof_impl` in the consensus specification of Deneb.
     """
     frame.consume_gas(GAS_POINT_EVALUATION, "point evaluation")
-    data = _exactly(frame.msg.data, POINT_EVALUATION_BYTES)
-    versioned_hash, *words = _items(data[: 3 * WORD_BYTES], WORD_BYTES)
-    points = _items(data[3 * WORD_BYTES :], ELEMENT_BYTES)
+    data = _require_length(frame.msg.data, POINT_EVALUATION_BYTES)
+    versioned_hash, *scalars = _split_items(data[: 3 * WORD_BYTES], WORD_BYTES)
+    points = _split_items(data[3 * WORD_BYTES :], ELEMENT_BYTES)
     if versioned_hash != KZG_VERSION + hashlib.sha256(points[0]).digest()[1:]:
         raise VMError("mismatched versioned hash")
-    if any(int.from_bytes(word) >= ORDER for word in words):
+    if any(int.from_bytes(word) >= ORDER for word in scalars):
         raise VMError("invalid field element")
-    z, y = map(Scalar.from_be_bytes, words)
-    commitment, proof = map(_decompressed, points)
-    firsts = [commitment - G1Point() * y + proof * z, proof]
-    if not GT.pairing_check(firsts, [-G2Point(), SETUP_POINT]):
+    z, y = map(Scalar.from_be_bytes, scalars)
+    commitment, proof = map(_decompress_point, points)
+    g1_points = [commitment - G1Point() * y + proof * z, proof]
+    if not GT.pairing_check(g1_points, [-G2Point(), SETUP_POINT]):
         raise VMError("error verifying kzg proof")
     frame.output = FIELD_ELEMENTS_PER_BLOB.to_bytes(WORD_BYTES) + ORDER.to_bytes(
         WORD_BYTES
     )
 
 
-def _decompressed(data: bytes) -> G1Point:
+def _decompress_point(data: bytes) -> G1Point:
     try:
         point = G1Point.from_compressed_bytes(data)
     except ValueError:

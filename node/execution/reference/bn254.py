@@ -32,15 +32,15 @@ ONE = [1] + [0] * 11
 def add(frame: Any) -> None:
     """Run ECADD. Raises VMError."""
     frame.consume_gas(GAS_ADD, "ECADD")
-    x1, y1, x2, y2 = _words(frame.msg.data, 4)
-    frame.output = _encode(_add_g1(_g1(x1, y1), _g1(x2, y2)))
+    x1, y1, x2, y2 = _read_words(frame.msg.data, 4)
+    frame.output = _encode(_add_g1(_decode_g1(x1, y1), _decode_g1(x2, y2)))
 
 
 def multiply(frame: Any) -> None:
     """Run ECMUL. Raises VMError."""
     frame.consume_gas(GAS_MULTIPLY, "ECMUL")
-    x, y, scalar = _words(frame.msg.data, 3)
-    frame.output = _encode(_multiply_g1(_g1(x, y), scalar % ORDER))
+    x, y, scalar = _read_words(frame.msg.data, 3)
+    frame.output = _encode(_multiply_g1(_decode_g1(x, y), scalar % ORDER))
 
 
 def check_pairing(frame: Any) -> None:
@@ -52,16 +52,16 @@ def check_pairing(frame: Any) -> None:
     if len(data) % PAIR_BYTES:
         raise VMError("bad elliptic curve pairing size")
     pairs = []
-    for at in range(0, len(data), PAIR_BYTES):
-        words = _words(data[at : at + PAIR_BYTES], 6)
-        first, second = _g1(*words[:2]), _g2(words[2:])
+    for offset in range(0, len(data), PAIR_BYTES):
+        coordinates = _read_words(data[offset : offset + PAIR_BYTES], 6)
+        first, second = _decode_g1(*coordinates[:2]), _decode_g2(coordinates[2:])
         if first is not None and second is not None:
             pairs.append((first, second))
-    is_one = not pairs or _is_one_after_final_exponentiation(_miller_loop(pairs))
-    frame.output = int(is_one).to_bytes(WORD_BYTES)
+    is_identity = not pairs or _is_one_after_final_exponentiation(_miller_loop(pairs))
+    frame.output = int(is_identity).to_bytes(WORD_BYTES)
 
 
-def _words(data: bytes, count: int) -> list[int]:
+def _read_words(data: bytes, count: int) -> list[int]:
     size = count * WORD_BYTES
     padded = bytes(data[:size]).ljust(size, b"\0")
     starts = range(0, size, WORD_BYTES)
@@ -76,7 +76,7 @@ def _encode(point: G1 | None) -> bytes:
 # -- G1: the points of y ** 2 = x ** 3 + 3 over Fp
 
 
-def _g1(x: int, y: int) -> G1 | None:
+def _decode_g1(x: int, y: int) -> G1 | None:
     if not x and not y:
         return None
     if max(x, y) >= PRIME or (y * y - x**3 - 3) % PRIME:
@@ -122,17 +122,17 @@ def _multiply_g1(point: G1 | None, scalar: int) -> G1 | None:
 # -- Fp2, and G2: a subgroup of the points of y ** 2 = x ** 3 + 3 / XI over Fp2
 
 
-def _times(a: Fp2, b: Fp2) -> Fp2:
+def _fp2_multiply(a: Fp2, b: Fp2) -> Fp2:
     return (a[0] * b[0] - a[1] * b[1]) % PRIME, (a[0] * b[1] + a[1] * b[0]) % PRIME
 
 
-def _minus(a: Fp2, b: Fp2) -> Fp2:
+def _fp2_subtract(a: Fp2, b: Fp2) -> Fp2:
     return (a[0] - b[0]) % PRIME, (a[1] - b[1]) % PRIME
 
 
-def _over(a: Fp2, b: Fp2) -> Fp2:
+def _fp2_divide(a: Fp2, b: Fp2) -> Fp2:
     inverse = pow((b[0] * b[0] + b[1] * b[1]) % PRIME, -1, PRIME)
-    return _times(a, (b[0] * inverse % PRIME, -b[1] * inverse % PRIME))
+    return _fp2_multiply(a, (b[0] * inverse % PRIME, -b[1] * inverse % PRIME))
 
 
 @cache
@@ -140,26 +140,26 @@ def _frobenius_factor(degree: int) -> Fp2:
     """Return (w ** degree) ** (PRIME - 1), which lies in Fp2."""
     power = (1, 0)
     for bit in f"{degree * (PRIME - 1) // 6:b}":
-        power = _times(power, power)
-        power = _times(power, XI) if bit == "1" else power
+        power = _fp2_multiply(power, power)
+        power = _fp2_multiply(power, XI) if bit == "1" else power
     return power
 
 
 def _frobenius_term(a: Fp2, degree: int) -> Fp2:
     """Return the coefficient of w ** degree in (a * w ** degree) ** PRIME."""
-    return _times((a[0], -a[1]), _frobenius_factor(degree))
+    return _fp2_multiply((a[0], -a[1]), _frobenius_factor(degree))
 
 
 def _frobenius_g2(point: G2) -> G2:
     return _frobenius_term(point[0], 2), _frobenius_term(point[1], 3)
 
 
-def _g2(words: Sequence[int]) -> G2 | None:
-    if not any(words):
+def _decode_g2(coordinates: Sequence[int]) -> G2 | None:
+    if not any(coordinates):
         return None
-    point = x, y = (words[1], words[0]), (words[3], words[2])
-    constant = _minus(_times(y, y), _times(_times(x, x), x))
-    if max(words) >= PRIME or _times(constant, XI) != (3, 0):
+    point = x, y = (coordinates[1], coordinates[0]), (coordinates[3], coordinates[2])
+    constant = _fp2_subtract(_fp2_multiply(y, y), _fp2_multiply(_fp2_multiply(x, x), x))
+    if max(coordinates) >= PRIME or _fp2_multiply(constant, XI) != (3, 0):
         raise VMError("the point is not on the curve")
     # The Frobenius map multiplies exactly the points of G2 by PRIME - ORDER. Source: El
     # Housni, Guillevic and Piellard, "Co-factor clearing and subgroup membership
@@ -175,11 +175,13 @@ def _slope_and_sum(first: G2, second: G2) -> tuple[Fp2, G2]:
     """
     (x1, y1), (x2, y2) = first, second
     if x1 == x2:
-        slope = _over(_times(x1, (3 * x1[0], 3 * x1[1])), (2 * y1[0], 2 * y1[1]))
+        slope = _fp2_divide(
+            _fp2_multiply(x1, (3 * x1[0], 3 * x1[1])), (2 * y1[0], 2 * y1[1])
+        )
     else:
-        slope = _over(_minus(y2, y1), _minus(x2, x1))
-    x = _minus(_minus(_times(slope, slope), x1), x2)
-    return slope, (x, _minus(_times(slope, _minus(x1, x)), y1))
+        slope = _fp2_divide(_fp2_subtract(y2, y1), _fp2_subtract(x2, x1))
+    x = _fp2_subtract(_fp2_subtract(_fp2_multiply(slope, slope), x1), x2)
+    return slope, (x, _fp2_subtract(_fp2_multiply(slope, _fp2_subtract(x1, x)), y1))
 
 
 def _add_g2(first: G2 | None, second: G2 | None) -> G2 | None:
@@ -202,7 +204,7 @@ def _multiply_g2(point: G2, scalar: int) -> G2 | None:
 # -- Fp12 and the optimal ate pairing
 
 
-def _product(sparse: Fp12, other: Fp12) -> Fp12:
+def _fp12_multiply(sparse: Fp12, other: Fp12) -> Fp12:
     terms = [0] * 23
     for shift, factor in enumerate(sparse):
         if factor:
@@ -214,7 +216,7 @@ def _product(sparse: Fp12, other: Fp12) -> Fp12:
     return [term % PRIME for term in terms[:12]]
 
 
-def _embedded(terms: Sequence[Fp2]) -> Fp12:
+def _embed_in_fp12(terms: Sequence[Fp2]) -> Fp12:
     """Convert the six coefficients of a polynomial in w over Fp2 to Fp12."""
     return [(a - 9 * b) % PRIME for a, b in terms] + [b for _, b in terms]
 
@@ -222,7 +224,7 @@ def _embedded(terms: Sequence[Fp2]) -> Fp12:
 def _frobenius(value: Fp12) -> Fp12:
     """Return value ** PRIME."""
     terms = ((value[at] + 9 * value[at + 6], value[at + 6]) for at in range(6))
-    return _embedded([_frobenius_term(term, at) for at, term in enumerate(terms)])
+    return _embed_in_fp12([_frobenius_term(term, at) for at, term in enumerate(terms)])
 
 
 def _miller_step(value: Fp12, at: G1, total: G2, added: G2) -> tuple[Fp12, G2]:
@@ -231,26 +233,28 @@ def _miller_step(value: Fp12, at: G1, total: G2, added: G2) -> tuple[Fp12, G2]:
     """
     slope, result = _slope_and_sum(total, added)
     linear, cubic = (
-        _times(slope, (-at[0], 0)),
-        _minus(_times(slope, total[0]), total[1]),
+        _fp2_multiply(slope, (-at[0], 0)),
+        _fp2_subtract(_fp2_multiply(slope, total[0]), total[1]),
     )
-    line = _embedded([(at[1], 0), linear, (0, 0), cubic, (0, 0), (0, 0)])
-    return _product(line, value), result
+    line = _embed_in_fp12([(at[1], 0), linear, (0, 0), cubic, (0, 0), (0, 0)])
+    return _fp12_multiply(line, value), result
 
 
 def _miller_loop(pairs: Sequence[tuple[G1, G2]]) -> Fp12:
     value, totals = ONE, [second for _, second in pairs]
     for bit in f"{6 * SEED + 2:b}"[1:]:
-        value = _product(value, value)
-        for at, (first, second) in enumerate(pairs):
-            value, totals[at] = _miller_step(value, first, totals[at], totals[at])
+        value = _fp12_multiply(value, value)
+        for index, (first, second) in enumerate(pairs):
+            value, totals[index] = _miller_step(
+                value, first, totals[index], totals[index]
+            )
             if bit == "1":
-                value, totals[at] = _miller_step(value, first, totals[at], second)
+                value, totals[index] = _miller_step(value, first, totals[index], second)
     for (first, second), total in zip(pairs, totals, strict=True):
         mapped = _frobenius_g2(second)
         value, total = _miller_step(value, first, total, mapped)
         x, y = _frobenius_g2(mapped)
-        value, _ = _miller_step(value, first, total, (x, _minus((0, 0), y)))
+        value, _ = _miller_step(value, first, total, (x, _fp2_subtract((0, 0), y)))
     return value
 
 
@@ -261,15 +265,15 @@ def _is_one_after_final_exponentiation(value: Fp12) -> bool:
     that it has no odd powers of w. The larger factor of this exponent is written in
     base PRIME, because the Frobenius map gives the powers of PRIME almost for free.
     """
-    base = _product(_frobenius(_frobenius(value)), value)
+    base = _fp12_multiply(_frobenius(_frobenius(value)), value)
     exponent = (PRIME**4 - PRIME**2 + 1) // ORDER
     digits = [exponent // PRIME**at % PRIME for at in range(4)]
     subset_products = [ONE]
     for _ in digits:
-        subset_products += [_product(known, base) for known in subset_products]
+        subset_products += [_fp12_multiply(known, base) for known in subset_products]
         base = _frobenius(base)
     power = ONE
     for bit in reversed(range(PRIME.bit_length())):
         subset = sum((digit >> bit & 1) << at for at, digit in enumerate(digits))
-        power = _product(subset_products[subset], _product(power, power))
+        power = _fp12_multiply(subset_products[subset], _fp12_multiply(power, power))
     return not any(power[1::2])

@@ -29,15 +29,15 @@ from eth.vm.forks.prague.computation import PragueComputation
 from eth.vm.forks.prague.state import PragueState
 from eth.vm.memory import Memory
 
-from chandlery.node.chain.hardforks import BlobRules, Rules
+from chandlery.node.chain.hardforks import BlobRules, EvmRules
 from chandlery.node.execution.reference.opcodes import (
     FrameCode,
     GasMeter,
     Message,
     Stack,
-    opcodes_of,
-    precompiles_of,
-    seconds_of,
+    estimate_precompile_s,
+    opcode_table,
+    precompiles_for_fork,
 )
 from chandlery.node.execution.reference.world import EMPTY_CODE_HASH, WorldState
 from chandlery.node.execution.validation import PRAGUE
@@ -71,7 +71,7 @@ class BlockContext:
     """Returns the block hash at a height, or empty bytes if it is unknown."""
     difficulty: int = 0
     excess_blob_gas: int = 0
-    rules: Rules = PRAGUE
+    rules: EvmRules = PRAGUE
     has_free_blobs: bool = False
     """Whether the BLOBBASEFEE opcode returns 0. This is set for an eth_call that has
     blobs but offers no blob fee.
@@ -89,20 +89,20 @@ class ReferenceState(PragueState):
         self.world = world
         self.execution_context = context
         self.deadline = inf
-        """The `time.monotonic` value at which execution raises `TimeLimit`."""
+        """The `time.monotonic` value at which execution raises `TimeLimitExceeded`."""
         self.precompile_at: Mapping[Address, Address] = {}
         """Precompiles that a state override has moved, as {new address: original
         address}.
         """
-        self.opcodes = opcodes_of(context.rules)
-        self.precompiles = precompiles_of(context.rules.fork)
+        self.opcodes = opcode_table(context.rules)
+        self.precompiles = precompiles_for_fork(context.rules.fork)
 
     @property
     def blob_base_fee(self) -> int:
         context = self.execution_context
         if context.has_free_blobs:
             return 0
-        return BlobRules.of(context.rules.fork).base_fee(context.excess_blob_gas)
+        return BlobRules.for_fork(context.rules.fork).base_fee(context.excess_blob_gas)
 
     def get_ancestor_hash(self, block_number: int) -> Hash32:
         depth = self.execution_context.block_number - block_number
@@ -123,7 +123,7 @@ class ReferenceState(PragueState):
         self.world.set_slot(address, slot, value)
 
     def delete_storage(self, address: Address) -> None:
-        self.world.wipe(address)
+        self.world.clear_storage(address)
 
     def get_transient_storage(self, address: Address, slot: int) -> bytes:
         return self.world.transient.get((address, slot), b"")
@@ -217,7 +217,7 @@ class ReferenceState(PragueState):
 
 
 STEPS_PER_CLOCK_READ = 1_000
-RESERVED = b"\xef"
+RESERVED_CODE_PREFIX = b"\xef"
 """The byte with which newly deployed code must not begin (EIP-3541)."""
 GAS_MEMORY_WORD = 3
 MEMORY_QUADRATIC = 512
@@ -229,7 +229,7 @@ MEMORY_QUADRATIC = 512
 RECURSION_LIMIT = 20_000
 
 
-class DeepRecursion:
+class RecursionLimitRaiser:
     """A context manager that raises Python's recursion limit while the EVM runs.
 
     The limit is shared by all threads, and other code such as the Hypothesis library
@@ -239,31 +239,31 @@ class DeepRecursion:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._inside = 0
-        self._before = 0
+        self._active_count = 0
+        self._previous_limit = 0
 
     def __enter__(self) -> None:
         with self._lock:
-            if not self._inside:
-                self._before = sys.getrecursionlimit()
-            sys.setrecursionlimit(max(self._before, RECURSION_LIMIT))
-            self._inside += 1
+            if not self._active_count:
+                self._previous_limit = sys.getrecursionlimit()
+            sys.setrecursionlimit(max(self._previous_limit, RECURSION_LIMIT))
+            self._active_count += 1
 
     def __exit__(self, *_: object) -> None:
         with self._lock:
-            self._inside -= 1
-            if not self._inside:
-                sys.setrecursionlimit(self._before)
+            self._active_count -= 1
+            if not self._active_count:
+                sys.setrecursionlimit(self._previous_limit)
 
 
-DEEP_RECURSION = DeepRecursion()
+DEEP_RECURSION = RecursionLimitRaiser()
 
 
 class CodeTooLarge(VMError):
     """A contract's code is above the limit of EIP-170."""
 
 
-class TimeLimit(Exception):
+class TimeLimitExceeded(Exception):
     """A call exceeded its time limit."""
 
 
@@ -309,11 +309,11 @@ class ReferenceComputation(PragueComputation):
     def prepare_child_message(
         self, gas: int, to: Any, value: int, data: Any, code: bytes, **more: Any
     ) -> Message:
-        own = self.msg
+        parent_msg = self.msg
         message = Message(
-            gas, to, more.get("sender") or own.storage_address, value, data, code
+            gas, to, more.get("sender") or parent_msg.storage_address, value, data, code
         )
-        message.depth = own.depth + 1
+        message.depth = parent_msg.depth + 1
         message.storage_address = more.get("create_address") or to
         is_delegation = more.get("is_delegation", False)
         message.code_address = to if is_delegation else more.get("code_address") or to
@@ -388,7 +388,7 @@ class ReferenceComputation(PragueComputation):
             try:
                 if len(code) > state.execution_context.rules.max_code_bytes:
                     raise CodeTooLarge
-                if code.startswith(RESERVED):
+                if code.startswith(RESERVED_CODE_PREFIX):
                     raise ReservedBytesInCode
                 frame.consume_gas(len(code) * GAS_CODEDEPOSIT, "code deposit")
             except VMError as error:
@@ -414,12 +414,14 @@ class ReferenceComputation(PragueComputation):
         if message.is_create:
             frame.contracts_created.append(message.storage_address)
         try:
-            at = state.precompile_at.get(message.code_address, message.code_address)
-            precompile = state.precompiles.get(at)
+            address = state.precompile_at.get(
+                message.code_address, message.code_address
+            )
+            precompile = state.precompiles.get(address)
             if precompile is None:
                 frame.run()
             else:
-                frame.check_time(at)
+                frame.check_time(address)
                 precompile(frame)
         except VMError as error:
             frame._error = error
@@ -430,26 +432,28 @@ class ReferenceComputation(PragueComputation):
         return frame
 
     def check_time(self, precompile: Address) -> None:
-        """Raise TimeLimit if a precompile is not expected to finish by the deadline."""
+        """Raise TimeLimitExceeded if a precompile is not expected to finish by the
+        deadline.
+        """
         deadline = self.state.deadline
         if deadline != inf:
-            needed = seconds_of(precompile, self.msg.data, self.msg.gas)
+            needed = estimate_precompile_s(precompile, self.msg.data, self.msg.gas)
             if time.monotonic() + needed > deadline:
-                raise TimeLimit
+                raise TimeLimitExceeded
 
     def run(self) -> None:
-        """Execute the code until it halts. Raises VMError and TimeLimit."""
+        """Execute the code until it halts. Raises VMError and TimeLimitExceeded."""
         code = self.code
         padded = code.padded
         opcodes = self.opcodes
         try:
             while True:
                 if time.monotonic() > self.state.deadline:
-                    raise TimeLimit
+                    raise TimeLimitExceeded
                 for _ in range(STEPS_PER_CLOCK_READ):
-                    at = code.program_counter
-                    code.program_counter = at + 1
-                    opcodes[padded[at]](self)
+                    pc = code.program_counter
+                    code.program_counter = pc + 1
+                    opcodes[padded[pc]](self)
         except Halt:
             return
 

@@ -61,14 +61,14 @@ from eth.vm.logic.system import CreateOpcodeStackData
 from eth.vm.opcode import _FastOpcode
 
 from chandlery.common.ethereum import eth_keys_backend
-from chandlery.node.chain.hardforks import Hardfork, Rules
+from chandlery.node.chain.hardforks import EvmRules, Hardfork
 from chandlery.node.execution.reference import bls12_381, bn254
 from chandlery.node.execution.reference import opcodes as osaka
 from chandlery.node.execution.validation import PRAGUE
 from chandlery.node.primitives.types import Address
 
 STACK_LIMIT = 1_024
-CACHED_CODES = 512
+CODE_CACHE_SIZE = 512
 PUSH1, PUSH32, JUMPDEST = 0x60, 0x7F, 0x5B
 PADDING = bytes(33)
 
@@ -140,7 +140,7 @@ class FrameCode:
     def __init__(self, code: bytes) -> None:
         self.program_counter = 0
         self.raw = code
-        self.padded, self.targets = analyse(code)
+        self.padded, self.targets = analyse_jump_targets(code)
 
     def __len__(self) -> int:
         return len(self.raw)
@@ -148,9 +148,9 @@ class FrameCode:
     def __iter__(self) -> Iterator[int]:
         padded = self.padded
         while True:
-            at = self.program_counter
-            self.program_counter = at + 1
-            yield padded[at]
+            pc = self.program_counter
+            self.program_counter = pc + 1
+            yield padded[pc]
 
     def read(self, size: int) -> bytes:
         """Read up to `size` bytes and advance the program counter."""
@@ -160,8 +160,8 @@ class FrameCode:
 
     def peek(self) -> int:
         """Return the next opcode, or STOP past the end of the code."""
-        at = self.program_counter
-        return self.raw[at] if at < len(self.raw) else 0
+        pc = self.program_counter
+        return self.raw[pc] if pc < len(self.raw) else 0
 
     def is_valid_opcode(self, position: int) -> bool:
         """Return whether a position is a valid target for JUMP and JUMPI."""
@@ -172,24 +172,24 @@ class FrameCode:
         """Move the program counter for the duration of a `with` block. py-evm's
         CODECOPY uses this to read the code.
         """
-        kept = self.program_counter
+        saved_pc = self.program_counter
         self.program_counter = program_counter
         yield self
-        self.program_counter = kept
+        self.program_counter = saved_pc
 
 
-@lru_cache(CACHED_CODES)
-def analyse(code: bytes) -> tuple[bytes, frozenset[int]]:
+@lru_cache(CODE_CACHE_SIZE)
+def analyse_jump_targets(code: bytes) -> tuple[bytes, frozenset[int]]:
     """Return the code padded with STOPs, and its valid jump targets."""
     targets = []
-    at = 0
-    while at < len(code):
-        opcode = code[at]
+    pc = 0
+    while pc < len(code):
+        opcode = code[pc]
         if opcode == JUMPDEST:
-            targets.append(at)
+            targets.append(pc)
         elif PUSH1 <= opcode <= PUSH32:
-            at += opcode - PUSH1 + 1
-        at += 1
+            pc += opcode - PUSH1 + 1
+        pc += 1
     return code + PADDING, frozenset(targets)
 
 
@@ -252,9 +252,9 @@ class Stack:
         values = self.values
         if count > len(values):
             raise InsufficientStack(f"{len(values)} items where {count} are needed")
-        taken = tuple(values[: -count - 1 : -1])
+        popped = tuple(values[: -count - 1 : -1])
         del values[-count:]
-        return taken
+        return popped
 
     def pop_bytes(self, count: int) -> tuple[bytes, ...]:
         """Pop `count` values as bytes, topmost first. Raises InsufficientStack."""
@@ -284,11 +284,11 @@ CLZ = 0x1E
 GAS_CLZ = 5
 P256VERIFY = 0x100
 GAS_P256VERIFY = 6_900
-SIGNED_BYTES = 160
+P256VERIFY_INPUT_BYTES = 160
 """The input size of the P256VERIFY precompile: the message hash, the signature's r and
 s, and the public key's x and y.
 """
-VALID = (1).to_bytes(32, "big")
+VALID_SIGNATURE_OUTPUT = (1).to_bytes(32, "big")
 MIN_GAS_MODEXP = 500
 MAX_MODEXP_BYTES = 1_024
 """Maximum length of MODEXP's base, exponent and modulus (EIP-7823)."""
@@ -320,8 +320,8 @@ def modexp_gas(data: bytes) -> int:
     head_bytes = min(exponent_bytes, 32)
     head = data[MODEXP_HEAD_BYTES + base_bytes :][:head_bytes].ljust(head_bytes, b"\0")
     leading_bits = int.from_bytes(head, "big").bit_length()
-    turns = 16 * (exponent_bytes - head_bytes) + max(leading_bits - 1, 0)
-    return max(MIN_GAS_MODEXP, complexity * max(turns, 1))
+    iterations = 16 * (exponent_bytes - head_bytes) + max(leading_bits - 1, 0)
+    return max(MIN_GAS_MODEXP, complexity * max(iterations, 1))
 
 
 def p256verify(frame: Any) -> Any:
@@ -329,15 +329,21 @@ def p256verify(frame: Any) -> Any:
     32-byte value 1 for a valid signature, and nothing otherwise.
     """
     frame.consume_gas(GAS_P256VERIFY, "P256VERIFY")
-    frame.output = VALID if _is_signed(frame.msg.data_as_bytes) else b""
+    frame.output = (
+        VALID_SIGNATURE_OUTPUT
+        if _is_valid_p256_signature(frame.msg.data_as_bytes)
+        else b""
+    )
     return frame
 
 
-def _is_signed(data: bytes) -> bool:
-    if len(data) != SIGNED_BYTES:
+def _is_valid_p256_signature(data: bytes) -> bool:
+    if len(data) != P256VERIFY_INPUT_BYTES:
         return False
-    digest, *words = (data[at : at + 32] for at in range(0, SIGNED_BYTES, 32))
-    r, s, x, y = (int.from_bytes(word, "big") for word in words)
+    digest, *signature_parts = (
+        data[at : at + 32] for at in range(0, P256VERIFY_INPUT_BYTES, 32)
+    )
+    r, s, x, y = (int.from_bytes(word, "big") for word in signature_parts)
     try:
         key = EllipticCurvePublicNumbers(x, y, SECP256R1()).public_key()
         key.verify(encode_dss_signature(r, s), digest, ECDSA(Prehashed(SHA256())))
@@ -347,13 +353,13 @@ def _is_signed(data: bytes) -> bool:
 
 
 Opcode = Callable[[Any], None]
-TABLES = {
+OPCODES_BY_FORK = {
     Hardfork.LONDON: LONDON_OPCODES,
     Hardfork.PARIS: PARIS_OPCODES,
     Hardfork.SHANGHAI: SHANGHAI_OPCODES,
     Hardfork.CANCUN: CANCUN_OPCODES,
     Hardfork.PRAGUE: PRAGUE_OPCODES,
-    # Osaka has Prague's opcodes plus CLZ, which `opcodes_of` adds.
+    # Osaka has Prague's opcodes plus CLZ, which `opcode_table` adds.
     Hardfork.OSAKA: PRAGUE_OPCODES,
 }
 POP, JUMP, JUMPI, JUMPDEST, PUSH0, DUP1, SWAP1 = (
@@ -369,7 +375,7 @@ CREATE, CREATE2 = 0xF0, 0xF5
 GAS_BASE, GAS_VERY_LOW, GAS_MID, GAS_HIGH, GAS_JUMPDEST = 2, 3, 8, 10, 1
 
 
-def _charged(logic: Opcode, gas: int) -> Opcode:
+def _with_gas_cost(logic: Opcode, gas: int) -> Opcode:
     """Wrap an opcode's logic so that it first charges a constant amount of gas."""
 
     def run(frame: Any) -> None:
@@ -396,9 +402,9 @@ def _push(size: int) -> Opcode:
         if len(values) >= STACK_LIMIT:
             raise FullStack("PUSH")
         code = frame.code
-        at = code.program_counter
-        code.program_counter = end = at + size
-        values.append(int.from_bytes(code.padded[at:end], "big"))
+        pc = code.program_counter
+        code.program_counter = end = pc + size
+        values.append(int.from_bytes(code.padded[pc:end], "big"))
 
     return push
 
@@ -412,7 +418,7 @@ def _dup(position: int) -> Opcode:
             raise FullStack("DUP")
         values.append(values[-position])
 
-    return _charged(dup, GAS_VERY_LOW)
+    return _with_gas_cost(dup, GAS_VERY_LOW)
 
 
 def _swap(position: int) -> Opcode:
@@ -424,7 +430,7 @@ def _swap(position: int) -> Opcode:
             raise InsufficientStack("SWAP")
         values[-1], values[other] = values[other], values[-1]
 
-    return _charged(swap, GAS_VERY_LOW)
+    return _with_gas_cost(swap, GAS_VERY_LOW)
 
 
 def _pop(frame: Any) -> None:
@@ -438,7 +444,7 @@ def _jump(frame: Any) -> None:
     values = frame._stack.values
     if not values:
         raise InsufficientStack("JUMP")
-    _go(frame.code, values.pop())
+    _jump_to(frame.code, values.pop())
 
 
 def _jumpi(frame: Any) -> None:
@@ -447,21 +453,21 @@ def _jumpi(frame: Any) -> None:
         raise InsufficientStack("JUMPI")
     target = values.pop()
     if values.pop():
-        _go(frame.code, target)
+        _jump_to(frame.code, target)
 
 
-def _go(code: Any, target: int) -> None:
+def _jump_to(code: Any, target: int) -> None:
     if target not in code.targets:
         raise InvalidJumpDestination("no JUMPDEST")
     code.program_counter = target
 
 
-def _nothing(frame: Any) -> None:
+def _jumpdest(frame: Any) -> None:
     """Execute JUMPDEST, which has no effect."""
 
 
-def _check_initcode(data: CreateOpcodeStackData, most: int) -> None:
-    if data.memory_length > most:
+def _check_initcode(data: CreateOpcodeStackData, max_bytes: int) -> None:
+    if data.memory_length > max_bytes:
         raise OutOfGas("initcode is too large")
 
 
@@ -500,13 +506,13 @@ class Create2(Create2EIP3860):
 
 
 @lru_cache(maxsize=16)
-def opcodes_of(rules: Rules) -> list[Opcode]:
+def opcode_table(rules: EvmRules) -> list[Opcode]:
     """Return the table of opcode implementations, indexed by byte value."""
     table: list[Opcode] = [InvalidOpcode(value) for value in range(256)]
-    for value, entry in TABLES[rules.fork].items():
+    for value, entry in OPCODES_BY_FORK[rules.fork].items():
         opcode = getattr(entry, "__wrapped__", entry)
         if isinstance(opcode, _FastOpcode):
-            opcode = _charged(opcode.logic_fn, opcode.gas_cost)
+            opcode = _with_gas_cost(opcode.logic_fn, opcode.gas_cost)
         elif isinstance(opcode, OpcodeAPI):
             # Store the bound method, because calling the object itself would go through
             # an extra C function.
@@ -518,19 +524,19 @@ def opcodes_of(rules: Rules) -> list[Opcode]:
     for position in range(1, 17):
         table[DUP1 + position - 1] = _dup(position)
         table[SWAP1 + position - 1] = _swap(position)
-    table[POP] = _charged(_pop, GAS_BASE)
-    table[JUMP] = _charged(_jump, GAS_MID)
-    table[JUMPI] = _charged(_jumpi, GAS_HIGH)
-    table[JUMPDEST] = _charged(_nothing, GAS_JUMPDEST)
+    table[POP] = _with_gas_cost(_pop, GAS_BASE)
+    table[JUMP] = _with_gas_cost(_jump, GAS_MID)
+    table[JUMPI] = _with_gas_cost(_jumpi, GAS_HIGH)
+    table[JUMPDEST] = _with_gas_cost(_jumpdest, GAS_JUMPDEST)
     if rules.fork >= Hardfork.OSAKA:
-        table[CLZ] = _charged(clz, GAS_CLZ)
+        table[CLZ] = _with_gas_cost(clz, GAS_CLZ)
     if rules.fork >= Hardfork.SHANGHAI:
         table[CREATE] = Create(rules.max_initcode_bytes).__call__
         table[CREATE2] = Create2(rules.max_initcode_bytes).__call__
     return table
 
 
-class _Cost(NamedTuple):
+class _PrecompileCost(NamedTuple):
     unit_bytes: int
     unit_gas: int
     unit_s: float
@@ -547,11 +553,13 @@ BLAKE2_BYTES = 213
 # py-evm computes BLAKE2F in pure Python on platforms without the package blake2b-py.
 BLAKE2_ROUND_S = 5e-8 if find_spec("blake2b") else 8e-6
 SLOW_PRECOMPILES = {
-    0x07: _Cost(96, 6_000, 0.01),  # multiplication on alt_bn128
-    0x08: _Cost(192, 34_000, 0.05),  # pairing on alt_bn128
-    0x0C: _Cost(160, 6_200, 0.001),  # multi-scalar multiplication on BLS12-381
-    0x0E: _Cost(288, 11_700, 0.002),
-    0x0F: _Cost(384, 32_600, 0.004),  # pairing on BLS12-381
+    0x07: _PrecompileCost(96, 6_000, 0.01),  # multiplication on alt_bn128
+    0x08: _PrecompileCost(192, 34_000, 0.05),  # pairing on alt_bn128
+    0x0C: _PrecompileCost(
+        160, 6_200, 0.001
+    ),  # multi-scalar multiplication on BLS12-381
+    0x0E: _PrecompileCost(288, 11_700, 0.002),
+    0x0F: _PrecompileCost(384, 32_600, 0.004),  # pairing on BLS12-381
 }
 
 
@@ -563,7 +571,7 @@ def _blake2(frame: Any) -> None:
     blake2b_fcompress(frame)
 
 
-REPLACED = {
+REPLACEMENT_PRECOMPILES = {
     0x06: bn254.add,
     0x07: bn254.multiply,
     0x08: bn254.check_pairing,
@@ -579,18 +587,19 @@ REPLACED = {
 }
 
 
-def mended(precompiles: Precompiles) -> Precompiles:
+def patch_precompiles(precompiles: Precompiles) -> Precompiles:
     """Return py-evm's precompiles with a corrected MODEXP, a faster ECRECOVER and the
-    replacements in REPLACED.
+    replacements in REPLACEMENT_PRECOMPILES.
     """
     eth_keys_backend.install()
     precompiles = {
-        at: REPLACED.get(int.from_bytes(at), run) for at, run in precompiles.items()
+        at: REPLACEMENT_PRECOMPILES.get(int.from_bytes(at), run)
+        for at, run in precompiles.items()
     }
-    at = MODEXP.to_bytes(20, "big")
-    modexp = precompiles[at]
+    modexp_address = MODEXP.to_bytes(20, "big")
+    modexp = precompiles[modexp_address]
 
-    def run(frame: Any) -> Any:
+    def patched_modexp(frame: Any) -> Any:
         base_bytes, _, modulus_bytes = extract_lengths(frame.msg.data_as_bytes)
         if modexp is not osaka.modexp and max(base_bytes, modulus_bytes) >> 64:
             # No gas is enough for this call. Fail with the native executor's reason.
@@ -601,22 +610,26 @@ def mended(precompiles: Precompiles) -> Precompiles:
             frame.output = power
         return frame
 
-    return {**precompiles, at: run}
+    return {**precompiles, modexp_address: patched_modexp}
 
 
 @cache
-def precompiles_of(fork: Hardfork) -> Precompiles:
+def precompiles_for_fork(fork: Hardfork) -> Precompiles:
     """Return a hard fork's precompiles by address."""
     prague: Precompiles = PragueComputation.get_precompiles()
     if fork >= Hardfork.OSAKA:
-        at, p256verify = (n.to_bytes(20, "big") for n in (MODEXP, osaka.P256VERIFY))
-        return mended({**prague, at: osaka.modexp, p256verify: osaka.p256verify})
+        modexp_address, p256verify = (
+            n.to_bytes(20, "big") for n in (MODEXP, osaka.P256VERIFY)
+        )
+        return patch_precompiles(
+            {**prague, modexp_address: osaka.modexp, p256verify: osaka.p256verify}
+        )
     if fork == Hardfork.PRAGUE:
-        return mended(prague)
+        return patch_precompiles(prague)
     if fork == Hardfork.CANCUN:
-        return mended(CancunComputation.get_precompiles())
+        return patch_precompiles(CancunComputation.get_precompiles())
     # Before Cancun, all supported hard forks have the same precompiles.
-    return mended(ShanghaiComputation.get_precompiles())
+    return patch_precompiles(ShanghaiComputation.get_precompiles())
 
 
 def _modexp_of_empty_base(data: bytes) -> bytes | None:
@@ -630,11 +643,11 @@ def _modexp_of_empty_base(data: bytes) -> bytes | None:
         return None
     rest = data[MODEXP_HEAD_BYTES:].ljust(exponent_bytes + modulus_bytes, b"\0")
     modulus = int.from_bytes(rest[exponent_bytes:][:modulus_bytes], "big")
-    is_one = modulus > 1 and not any(rest[:exponent_bytes])
-    return int(is_one).to_bytes(modulus_bytes, "big")
+    is_result_one = modulus > 1 and not any(rest[:exponent_bytes])
+    return int(is_result_one).to_bytes(modulus_bytes, "big")
 
 
-def seconds_of(address: bytes, data: bytes, gas: int) -> float:
+def estimate_precompile_s(address: bytes, data: bytes, gas: int) -> float:
     """Estimate an upper bound on a precompile's running time in seconds."""
     number = int.from_bytes(address, "big")
     if number == MODEXP:

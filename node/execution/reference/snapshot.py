@@ -31,24 +31,24 @@ def export(store: StateStore, root: Hash32, cursor: bytes, leaves: int) -> Chunk
     """
     records: list[AccountRecord] = []
     codes: dict[bytes, bytes] = {}
-    room, following = max(leaves, 2), None
+    leaves_left, following = max(leaves, 2), None
     for key, encoded in trie.leaves(store.node, root, cursor[:32]):
-        if room <= 0:
+        if leaves_left <= 0:
             following = key + ZERO_HASH
             break
-        room -= 1
+        leaves_left -= 1
         nonce, balance, storage_root, code_hash = decode_account(encoded)
         slots: list[tuple[bytes, int]] = []
         first = cursor[32:] if key == cursor[:32] else ZERO_HASH
         for slot, value in trie.leaves(store.node, storage_root, first):
-            if room <= 0:
+            if leaves_left <= 0:
                 following = key + slot
                 break
-            room -= 1
+            leaves_left -= 1
             slots.append((slot, rlp.to_int(rlp.decode(value))))
         if code_hash != EMPTY_CODE_HASH and code_hash not in codes:
             codes[code_hash] = store.code(code_hash)
-            room -= len(codes[code_hash]) // CODE_BYTES_PER_LEAF
+            leaves_left -= len(codes[code_hash]) // CODE_BYTES_PER_LEAF
         records.append(AccountRecord(key, nonce, balance, code_hash, slots))
         if following:
             break
@@ -68,8 +68,12 @@ class ReferenceImporter:
         for key, nonce, balance, code_hash, slots in decode_accounts(accounts):
             if code_hash != EMPTY_CODE_HASH and code_hash not in by_hash:
                 raise ChunkInvalid
-            begun = trie.get(load, self._root, key)
-            root = decode_account(begun).storage_root if begun else trie.EMPTY_TRIE_ROOT
+            existing = trie.get(load, self._root, key)
+            root = (
+                decode_account(existing).storage_root
+                if existing
+                else trie.EMPTY_TRIE_ROOT
+            )
             values = {slot: rlp.encode_int(value) for slot, value in slots}
             root = trie.update(load, root, values, nodes)
             account = Account(nonce, balance, root, Hash32(code_hash))

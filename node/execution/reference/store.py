@@ -25,9 +25,9 @@ from chandlery.node.chain.changes import (
     CHANGES_CONTRACT,
     CODE_HASH,
     ReleaseTooOld,
-    fork_in,
+    fork_from_storage,
 )
-from chandlery.node.chain.hardforks import Rules
+from chandlery.node.chain.hardforks import EvmRules
 from chandlery.node.execution.executor import ExecutorFailed
 from chandlery.node.execution.reference.world import (
     EMPTY_CODE_HASH,
@@ -40,18 +40,18 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.trie import Node, join_node, split_node
 from chandlery.node.primitives.types import Address, Hash32
 
-FORMAT = 1
+FORMAT_VERSION = 1
 FLUSH_BLOCKS = 64
 FLUSH_NODES = 50_000
 MAX_PENDING_NODES = 20 * FLUSH_NODES
 """Maximum number of unwritten trie nodes to keep in memory while the disk is full.
 Above this number, the executor fails.
 """
-CACHED_NODES = 50_000
+NODE_CACHE_SIZE = 50_000
 """Maximum number of trie nodes in the read cache. The cache must be bounded, because
 even an idle chain creates a few nodes per block, of up to a kilobyte each.
 """
-CACHED_CODES = 256
+CODE_CACHE_SIZE = 256
 NO_STATE = Hash32(b"")
 """The placeholder state root of the blocks that precede an imported snapshot. The store
 knows the hashes of these blocks, but not their states.
@@ -92,7 +92,7 @@ class StateStore:
     Failures raise ExecutorFailed.
     """
 
-    rules = Rules()
+    rules = EvmRules()
     """The EVM rules of the chain's first block."""
     number_ahead = 0
     """The offset that the NUMBER opcode adds to the block height.
@@ -108,31 +108,31 @@ class StateStore:
         directory.mkdir(parents=True, exist_ok=True)
         self._path = directory / FILE_NAME
         self._lock = threading.RLock()
-        self._nodes: LRU[bytes, Node] = LRU(CACHED_NODES)
-        self._codes: LRU[bytes, bytes] = LRU(CACHED_CODES)
+        self._nodes: LRU[bytes, Node] = LRU(NODE_CACHE_SIZE)
+        self._codes: LRU[bytes, bytes] = LRU(CODE_CACHE_SIZE)
         self._pending_nodes: dict[bytes, Node] = {}
         self._pending_codes: dict[bytes, bytes] = {}
         self._pending_heads: dict[int, StoredHead] = {}
-        self._by_digest: LRU[bytes, StoredHead] = LRU(CACHED_CODES)
-        with ExitStack() as opened:
+        self._by_digest: LRU[bytes, StoredHead] = LRU(CODE_CACHE_SIZE)
+        with ExitStack() as exit_stack:
             try:
                 self._db = sqlite3.connect(self._path, check_same_thread=False)
-                opened.enter_context(closing(self._db))
+                exit_stack.enter_context(closing(self._db))
                 self._prepare(genesis)
                 self._durable = self._read_head()
             except sqlite3.Error as error:
-                raise self._failed(error) from error
-            opened.pop_all()
+                raise self._failure_error(error) from error
+            exit_stack.pop_all()
 
     @property
-    def durable(self) -> StoredHead | None:
+    def durable_head(self) -> StoredHead | None:
         """The record of the latest block whose state is on disk, or None if the
         database is still empty.
         """
         return self._durable
 
     @property
-    def newest(self) -> StoredHead | None:
+    def newest_head(self) -> StoredHead | None:
         """The record of the latest committed block, whether or not its state is on disk
         yet.
         """
@@ -160,7 +160,7 @@ class StateStore:
             code = self._pending_codes.get(digest)
             if code is None:
                 code = self._read("SELECT code FROM codes WHERE hash = ?", digest)
-                self._check(digest, code)
+                self._verify_hash(digest, code)
             self._codes[digest] = code
         return code
 
@@ -174,7 +174,7 @@ class StateStore:
         """Look up an account in the state with the given root."""
         return load_account(self, root, at)
 
-    def rules_at(self, root: Hash32, height: int) -> Rules:
+    def rules_at(self, root: Hash32, height: int) -> EvmRules:
         """Return the EVM rules for the block at `height`. The hard fork schedule is
         read from a contract in the state with the given root. Raises ExecutorFailed for
         a hard fork that this release does not support.
@@ -184,12 +184,14 @@ class StateStore:
             return self.rules
         world = self.world(root)
         try:
-            fork = fork_in(lambda slot: world.slot(CHANGES_CONTRACT, slot), height)
+            fork = fork_from_storage(
+                lambda slot: world.slot(CHANGES_CONTRACT, slot), height
+            )
         except ReleaseTooOld as error:
             raise ExecutorFailed(str(error)) from error
         return self.rules if fork is None else replace(self.rules, fork=fork)
 
-    def at_digest(self, digest: Hash32) -> StoredHead:
+    def head_by_digest(self, digest: Hash32) -> StoredHead:
         """Return the record of a committed block by hash. Raises KeyError."""
         head = self._by_digest.get(digest)
         if head is None:
@@ -198,7 +200,7 @@ class StateStore:
                     if head.digest == digest:
                         return head
             row = self._row("SELECT * FROM heads WHERE digest = ?", digest)
-            head = self._by_digest[digest] = _head(row)
+            head = self._by_digest[digest] = _to_stored_head(row)
         return head
 
     def digest_at(self, height: int) -> Hash32:
@@ -239,7 +241,7 @@ class StateStore:
             with self._lock, self._db:
                 self._insert(nodes, codes)
         except sqlite3.Error as error:
-            raise self._failed(error) from error
+            raise self._failure_error(error) from error
 
     def with_block(self, head: StoredHead, sealed: StoreAdditions) -> Self:
         """Return a readable copy of this store with one uncommitted block added."""
@@ -260,7 +262,7 @@ class StateStore:
                 with self._db:
                     self._write_pending()
             except sqlite3.Error as error:
-                raise self._failed(error) from error
+                raise self._failure_error(error) from error
             self._durable = self._pending_heads[max(self._pending_heads)]
             self._pending_nodes = {}
             self._pending_codes = {}
@@ -296,17 +298,19 @@ class StateStore:
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("PRAGMA synchronous = NORMAL")
         version = db.execute("PRAGMA user_version").fetchone()[0]
-        if version > FORMAT:
+        if version > FORMAT_VERSION:
             raise ExecutorFailed(
-                f"{self._path} has format {version}, newer than {FORMAT}: "
+                f"{self._path} has format {version}, newer than {FORMAT_VERSION}: "
                 "start the version that wrote it, or remove the file to rebuild it"
             )
         if version == 0:
             with db:
-                db.executescript(f"BEGIN; {SCHEMA} PRAGMA user_version = {FORMAT};")
+                db.executescript(
+                    f"BEGIN; {SCHEMA} PRAGMA user_version = {FORMAT_VERSION};"
+                )
                 db.execute("INSERT INTO chain VALUES (?)", (genesis,))
-        found = db.execute("SELECT genesis FROM chain").fetchone()
-        if found is None or found[0] != genesis:
+        genesis_row = db.execute("SELECT genesis FROM chain").fetchone()
+        if genesis_row is None or genesis_row[0] != genesis:
             raise ExecutorFailed(
                 f"{self._path} belongs to another network: name another directory, "
                 "or remove the file to rebuild the state"
@@ -316,14 +320,14 @@ class StateStore:
         row = self._db.execute(
             "SELECT * FROM heads ORDER BY height DESC LIMIT 1"
         ).fetchone()
-        return None if row is None else _head(row)
+        return None if row is None else _to_stored_head(row)
 
     def _read_node(self, digest: bytes) -> Node:
         encoded = self._read("SELECT node FROM nodes WHERE hash = ?", digest)
-        self._check(digest, encoded)
+        self._verify_hash(digest, encoded)
         return split_node(encoded)
 
-    def _check(self, digest: bytes, content: bytes) -> None:
+    def _verify_hash(self, digest: bytes, content: bytes) -> None:
         if keccak256(content) != digest:
             raise ExecutorFailed(
                 f"{self._path} is damaged (an entry does not match its hash): "
@@ -338,12 +342,12 @@ class StateStore:
             with self._lock:
                 row = self._db.execute(query, (key,)).fetchone()
         except sqlite3.Error as error:
-            raise self._failed(error) from error
+            raise self._failure_error(error) from error
         if row is None:
             raise KeyError(key)
         return row  # type: ignore[no-any-return]
 
-    def _failed(self, error: sqlite3.Error) -> ExecutorFailed:
+    def _failure_error(self, error: sqlite3.Error) -> ExecutorFailed:
         if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_FULL:
             return StateDiskFull(f"no room on the disk for {self._path}")
         return ExecutorFailed(
@@ -352,6 +356,6 @@ class StateStore:
         )
 
 
-def _head(row: Sequence[Any]) -> StoredHead:
+def _to_stored_head(row: Sequence[Any]) -> StoredHead:
     height, digest, root, extra = row
     return StoredHead(height, Hash32(digest), Hash32(root), extra)

@@ -24,28 +24,33 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.execution.reference.blocks import (
     TransactionOutcome,
-    authority_of,
-    reason_of,
+    error_message,
+    recover_authority,
 )
 from chandlery.node.execution.reference.machine import (
-    RESERVED,
+    RESERVED_CODE_PREFIX,
     ReferenceComputation,
     ReferenceState,
-    TimeLimit,
+    TimeLimitExceeded,
 )
 from chandlery.node.execution.reference.opcodes import Opcode
 from chandlery.node.execution.validation import (
     DELEGATION_PREFIX,
     MAX_NONCE,
-    Admitted,
+    ValidatedTransaction,
     is_delegation,
 )
 from chandlery.node.primitives.secp256k1 import SignatureError
 from chandlery.node.primitives.types import Address, hex_data
 
 SLOAD, SSTORE, RETURN, SELFDESTRUCT = 0x54, 0x55, 0xF3, 0xFF
-CALLS = {0xF1: "CALL", 0xF2: "CALLCODE", 0xF4: "DELEGATECALL", 0xFA: "STATICCALL"}
-CREATES = {0xF0: "CREATE", 0xF5: "CREATE2"}
+CALL_OPCODES = {
+    0xF1: "CALL",
+    0xF2: "CALLCODE",
+    0xF4: "DELEGATECALL",
+    0xFA: "STATICCALL",
+}
+CREATE_OPCODES = {0xF0: "CREATE", 0xF5: "CREATE2"}
 # Opcodes that take an address from the top of the stack: BALANCE, EXTCODESIZE,
 # EXTCODECOPY, EXTCODEHASH and SELFDESTRUCT.
 ADDRESS_OPCODES = (0x31, 0x3B, 0x3C, 0x3F, SELFDESTRUCT)
@@ -54,36 +59,36 @@ WORD_BYTES = 32
 MAX_BYTES = 100_000_000
 
 
-class Budget:
+class TraceSizeBudget:
     """Limits the size of a trace response. It counts the bytes of stack, memory and
     call data that tracers record.
     """
 
     def __init__(self, most: int = MAX_BYTES) -> None:
-        self._most = self._left = most
+        self._max_bytes = self._remaining_bytes = most
 
-    def take(self, count: int) -> None:
+    def consume(self, count: int) -> None:
         """Count bytes towards the trace's size limit. Raise TraceError if the limit is
         exceeded.
         """
-        self._left -= count
-        if self._left < 0:
+        self._remaining_bytes -= count
+        if self._remaining_bytes < 0:
             raise TraceError(
-                f"a trace of more than {self._most} bytes: disable stack or storage, "
-                "or set the option limit"
+                f"a trace of more than {self._max_bytes} bytes: disable stack or "
+                "storage, or set the option limit"
             )
 
 
 class Tracer(Protocol):
     """A tracer for one transaction."""
 
-    machine: type[ReferenceComputation]
+    computation_class: type[ReferenceComputation]
 
-    def begin(self, state: ReferenceState, admitted: Admitted) -> None:
+    def begin(self, state: ReferenceState, admitted: ValidatedTransaction) -> None:
         """Prepare for the transaction, before any gas has been paid."""
         ...
 
-    def answer(self, outcome: TransactionOutcome) -> dict[str, Any]:
+    def result(self, outcome: TransactionOutcome) -> dict[str, Any]:
         """Return the finished trace. Call this after the transaction has run, because a
         tracer may read the resulting state.
         """
@@ -95,14 +100,15 @@ class PlainTracer:
     runs.
     """
 
-    def begin(self, state: ReferenceState, admitted: Admitted) -> None:
+    def begin(self, state: ReferenceState, admitted: ValidatedTransaction) -> None:
         """Do nothing, because this tracer needs no initial state."""
 
 
 Step = Callable[[Any, int, Opcode], None]
 Snapshot = tuple[int, int, list[int], int, tuple[bool, int, int]]
 """A frame's gas, stack size, topmost stack items and memory size, and the result of
-`_accessed`. Taking it is cheaper than building a `Fault` for every instruction.
+`_access_info`. Taking it is cheaper than building a `InstructionFault` for every
+instruction.
 """
 
 
@@ -113,36 +119,36 @@ def _snapshot(frame: Any, opcode: int) -> Snapshot:
         len(values),
         values[-faults.MAX_OPERANDS :],
         len(frame._memory._bytes),
-        _accessed(frame, opcode, values),
+        _access_info(frame, opcode, values),
     )
 
 
-def _accessed(frame: Any, opcode: int, values: list[int]) -> tuple[bool, int, int]:
+def _access_info(frame: Any, opcode: int, values: list[int]) -> tuple[bool, int, int]:
     """Return whether an opcode accesses a cold account or slot, and for SSTORE the
     slot's original and current value.
     """
-    state, at = frame.state, frame.msg.storage_address
+    state, address = frame.state, frame.msg.storage_address
     if opcode in (SLOAD, SSTORE) and values:
         slot = values[-1]
-        is_cold = not state.is_storage_warm(at, slot)
+        is_cold = not state.is_storage_warm(address, slot)
         if opcode == SLOAD:
             return is_cold, 0, 0
-        original = state.get_storage(at, slot, from_journal=False)
-        return is_cold, original, state.get_storage(at, slot)
+        original = state.get_storage(address, slot, from_journal=False)
+        return is_cold, original, state.get_storage(address, slot)
     if opcode in ADDRESS_OPCODES and values:
         return not state.is_address_warm(_address(values[-1])), 0, 0
-    if opcode in CALLS and len(values) >= 2:
+    if opcode in CALL_OPCODES and len(values) >= 2:
         return not state.is_address_warm(_address(values[-2])), 0, 0
     return False, 0, 0
 
 
-def _fault(frame: Any) -> faults.Fault:
+def _instruction_fault(frame: Any) -> faults.InstructionFault:
     """Describe the state before a frame's latest instruction."""
     gas, stack_size, top, memory_bytes, (is_cold, original, current) = frame.latest
     rules, operands = frame.state.execution_context.rules, tuple(reversed(top))
     has_output = frame.current == RETURN and stack_size >= 2 and operands[1] > 0
     first = frame._memory._bytes[operands[0] : operands[0] + 1] if has_output else b""
-    return faults.Fault(
+    return faults.InstructionFault(
         opcode=frame.current,
         gas=gas,
         stack_size=stack_size,
@@ -152,14 +158,14 @@ def _fault(frame: Any) -> faults.Fault:
         is_cold=is_cold,
         original=original,
         current=current,
-        returns_ef=first == RESERVED,
+        returns_ef=first == RESERVED_CODE_PREFIX,
         fork=rules.fork,
         max_code_bytes=rules.max_code_bytes,
         max_initcode_bytes=rules.max_initcode_bytes,
     )
 
 
-def _flag(options: Mapping[str, Any], name: str, default: bool = False) -> bool:
+def _bool_option(options: Mapping[str, Any], name: str, default: bool = False) -> bool:
     """Return an optional boolean tracer option. Raises TraceError."""
     value = options.get(name)
     if value is not None and not isinstance(value, bool):
@@ -171,10 +177,12 @@ def _is_enabled(options: Mapping[str, Any], part: str) -> bool:
     """Return whether a part that is off by default is requested. Older clients request
     it with an option such as `disableMemory: false`.
     """
-    return _flag(options, f"enable{part}", not _flag(options, f"disable{part}", True))
+    return _bool_option(
+        options, f"enable{part}", not _bool_option(options, f"disable{part}", True)
+    )
 
 
-def stepping(step: Step) -> type[ReferenceComputation]:
+def stepping_computation(step: Step) -> type[ReferenceComputation]:
     """Return an EVM frame class that delegates the execution of every opcode to the
     callback `step`.
     """
@@ -199,7 +207,7 @@ def stepping(step: Step) -> type[ReferenceComputation]:
                 return
             for opcode in self.code:
                 if time.monotonic() > self.state.deadline:
-                    raise TimeLimit
+                    raise TimeLimitExceeded
                 self.current, self.returned_gas = opcode, 0
                 try:
                     step(self, opcode, self.opcodes[opcode])
@@ -210,7 +218,9 @@ def stepping(step: Step) -> type[ReferenceComputation]:
 
 
 MAX_STEPS = 500_000
-RENAMED = {opcode: faults.INSTRUCTIONS[opcode].name for opcode in (0x20, 0x44)}
+GETH_OPCODE_NAMES = {
+    opcode: faults.INSTRUCTIONS[opcode].name for opcode in (0x20, 0x44)
+}
 """The opcodes that geth names differently from py-evm."""
 
 
@@ -222,19 +232,19 @@ class StructLogger(PlainTracer):
     Source: go-ethereum eth/tracers/logger/logger.go.
     """
 
-    def __init__(self, options: Mapping[str, Any], budget: Budget) -> None:
+    def __init__(self, options: Mapping[str, Any], budget: TraceSizeBudget) -> None:
         self._budget = budget
-        self._with_stack = not _flag(options, "disableStack")
-        self._with_storage = not _flag(options, "disableStorage")
+        self._with_stack = not _bool_option(options, "disableStack")
+        self._with_storage = not _bool_option(options, "disableStorage")
         self._with_memory = _is_enabled(options, "Memory")
         self._with_return_data = _is_enabled(options, "ReturnData")
         self._refund = 0
         self._limit = int(options.get("limit") or 0)
         self._storage: dict[bytes, dict[str, str]] = {}
         self._steps: list[dict[str, Any]] = []
-        self.machine = stepping(self._step)
+        self.computation_class = stepping_computation(self._step)
 
-    def answer(self, outcome: TransactionOutcome) -> dict[str, Any]:
+    def result(self, outcome: TransactionOutcome) -> dict[str, Any]:
         """Return the trace in geth's format."""
         return {
             "gas": outcome.gas_used,
@@ -259,7 +269,7 @@ class StructLogger(PlainTracer):
             entry |= _cost_and_refund(frame, refund)
             raise
         except VMError:
-            entry |= faults.step_fields(_fault(frame), refund)
+            entry |= faults.step_fields(_instruction_fault(frame), refund)
             raise
         refund += frame._gas_meter.gas_refunded - own_refund
         entry |= _cost_and_refund(frame, refund)
@@ -274,32 +284,34 @@ class StructLogger(PlainTracer):
         values = frame._stack.values
         entry: dict[str, Any] = {
             "pc": frame.code.program_counter - 1,
-            "op": faults.name_of(opcode, frame.state.execution_context.rules.fork),
+            "op": faults.opcode_name(opcode, frame.state.execution_context.rules.fork),
             "gas": frame._gas_meter.gas_remaining,
             "gasCost": 0,
             "depth": frame.msg.depth + 1,
         }
         if self._with_stack:
-            self._budget.take(len(values) * WORD_BYTES)
+            self._budget.consume(len(values) * WORD_BYTES)
             entry["stack"] = [hex(value) for value in values]
         if self._with_memory and frame._memory._bytes:
-            self._budget.take(len(frame._memory._bytes))
-            entry["memory"] = _words(frame._memory._bytes)
+            self._budget.consume(len(frame._memory._bytes))
+            entry["memory"] = _memory_words(frame._memory._bytes)
         if self._with_return_data and frame.return_data:
-            self._budget.take(len(frame.return_data))
+            self._budget.consume(len(frame.return_data))
             entry["returnData"] = "0x" + bytes(frame.return_data).hex()
         if self._with_storage and opcode == SSTORE and len(values) >= 2:
-            self._note(frame, entry, values[-1], values[-2])
+            self._record_storage(frame, entry, values[-1], values[-2])
         elif self._with_storage and opcode == SLOAD and values:
             value = frame.state.get_storage(frame.msg.storage_address, values[-1])
-            self._note(frame, entry, values[-1], value)
+            self._record_storage(frame, entry, values[-1], value)
         self._steps.append(entry)
         return entry
 
-    def _note(self, frame: Any, entry: dict[str, Any], slot: int, value: int) -> None:
+    def _record_storage(
+        self, frame: Any, entry: dict[str, Any], slot: int, value: int
+    ) -> None:
         storage = self._storage.setdefault(frame.msg.storage_address, {})
         storage[f"0x{slot:064x}"] = f"0x{value:064x}"
-        self._budget.take(len(storage) * 2 * WORD_BYTES)
+        self._budget.consume(len(storage) * 2 * WORD_BYTES)
         entry["storage"] = dict(storage)
 
 
@@ -310,18 +322,18 @@ def _cost_and_refund(frame: Any, refund: int) -> dict[str, int]:
     not the gas that is forwarded to a contract creation.
     """
     cost = frame.latest[0] - frame._gas_meter.gas_remaining
-    if frame.current in CALLS:
+    if frame.current in CALL_OPCODES:
         cost += frame.returned_gas
-    elif frame.current in CREATES:
-        cost, _ = faults.charge(_fault(frame))
+    elif frame.current in CREATE_OPCODES:
+        cost, _ = faults.gas_cost_and_error(_instruction_fault(frame))
     return {"gasCost": cost, "refund": refund} if refund else {"gasCost": cost}
 
 
-def _words(memory: bytearray) -> list[str]:
+def _memory_words(memory: bytearray) -> list[str]:
     return [f"0x{memory[at : at + 32].hex()}" for at in range(0, len(memory), 32)]
 
 
-LOGS = range(0xA0, 0xA5)
+LOG_OPCODES = range(0xA0, 0xA5)
 CALL_BYTES = 1_000
 """Bytes that each call adds to the trace size, in addition to its data."""
 
@@ -337,21 +349,21 @@ class CallTracer(PlainTracer):
         self,
         options: Mapping[str, Any],
         gas_limit: int,
-        budget: Budget,
+        budget: TraceSizeBudget,
         earlier_logs: int = 0,
     ) -> None:
         self._budget = budget
-        self._only_top = _flag(options, "onlyTopCall")
-        self._with_logs = _flag(options, "withLog")
+        self._only_top = _bool_option(options, "onlyTopCall")
+        self._with_logs = _bool_option(options, "withLog")
         self._gas_limit = gas_limit
-        self._open: list[dict[str, Any]] = []
+        self._open_calls: list[dict[str, Any]] = []
         self._root: dict[str, Any] = {}
-        self._logs = earlier_logs
+        self._log_count = earlier_logs
         """The number of logs in the block so far, without those of failed frames."""
         self._logs_before: list[int] = []
-        self.machine = _calling(self)
+        self.computation_class = _call_tracing_computation(self)
 
-    def answer(self, outcome: TransactionOutcome) -> dict[str, Any]:
+    def result(self, outcome: TransactionOutcome) -> dict[str, Any]:
         """Return the call tree in geth's format."""
         if not self._root:  # A creation at an occupied address never starts.
             self.enter(outcome.frame.msg, None)
@@ -366,60 +378,62 @@ class CallTracer(PlainTracer):
     def enter(self, message: Any, parent: Any) -> None:
         """Record the start of a call frame."""
         opcode = getattr(parent, "current", None)
-        self._budget.take(
+        self._budget.consume(
             CALL_BYTES + len(message.code if message.is_create else message.data)
         )
         node = _call_node(message, parent, opcode)
-        if self._open:
-            self._open[-1].setdefault("calls", []).append(node)
+        if self._open_calls:
+            self._open_calls[-1].setdefault("calls", []).append(node)
         else:
             self._root = node
-        self._open.append(node)
-        self._logs_before.append(self._logs)
+        self._open_calls.append(node)
+        self._logs_before.append(self._log_count)
 
     def leave(self, frame: Any, message: Any) -> None:
         """Record the end of a call frame. `frame` is None if it could not start."""
-        node, logs_before = self._open.pop(), self._logs_before.pop()
+        node, logs_before = self._open_calls.pop(), self._logs_before.pop()
         if frame is None:
             return
         node["gasUsed"] = hex(message.gas - frame.get_gas_remaining())
         output = frame.output
         if output:
-            self._budget.take(len(output))
+            self._budget.consume(len(output))
             node["output"] = "0x" + output.hex()
         if frame._error is not None:
             if message.is_create:
                 node.pop("to")
-            node["error"] = _error_of(frame)
-            self._logs = logs_before
-            words = revert_reason(output)
-            if words:
-                node["revertReason"] = words
-            _forget_logs(node)
+            node["error"] = _frame_error(frame)
+            self._log_count = logs_before
+            reason = revert_reason(output)
+            if reason:
+                node["revertReason"] = reason
+            _remove_logs(node)
 
     def log(self, entry: Any) -> None:
         """Record an event log of the current call. The log's `position` is the number
         of subcalls that this call made before emitting it.
         """
         if self._with_logs:
-            node = self._open[-1]
+            node = self._open_calls[-1]
             position = len(node.get("calls", ()))
-            node.setdefault("logs", []).append(_log_node(entry, self._logs, position))
-            self._logs += 1
+            node.setdefault("logs", []).append(
+                _log_node(entry, self._log_count, position)
+            )
+            self._log_count += 1
 
-    def refuse(self, frame: Any) -> None:
+    def record_refused_call(self, frame: Any) -> None:
         """Record a call or creation that failed before its frame could start."""
         node = _refused_node(frame)
-        self._budget.take(CALL_BYTES + len(node["input"]) // 2)
-        self._open[-1].setdefault("calls", []).append(node)
+        self._budget.consume(CALL_BYTES + len(node["input"]) // 2)
+        self._open_calls[-1].setdefault("calls", []).append(node)
 
-    def destruct(self, frame: Any, beneficiary: int, balance: int) -> None:
+    def record_selfdestruct(self, frame: Any, beneficiary: int, balance: int) -> None:
         """Record a SELFDESTRUCT as a call that transfers the balance."""
-        at = frame.msg.storage_address
-        self._open[-1].setdefault("calls", []).append(
+        address = frame.msg.storage_address
+        self._open_calls[-1].setdefault("calls", []).append(
             {
                 "type": "SELFDESTRUCT",
-                "from": hex_data(at),
+                "from": hex_data(address),
                 "to": f"0x{beneficiary & ADDRESS_MASK:040x}",
                 "value": hex(balance),
                 "gas": "0x0",
@@ -429,7 +443,7 @@ class CallTracer(PlainTracer):
         )
 
 
-def _calling(tracer: CallTracer) -> type[ReferenceComputation]:
+def _call_tracing_computation(tracer: CallTracer) -> type[ReferenceComputation]:
     """Return an EVM frame class that reports calls, logs and self-destructs to the
     tracer.
     """
@@ -443,14 +457,18 @@ def _calling(tracer: CallTracer) -> type[ReferenceComputation]:
             execute(frame)
         except Halt:
             if opcode == SELFDESTRUCT:
-                tracer.destruct(frame, _fault(frame).operands[0], balance)
+                tracer.record_selfdestruct(
+                    frame, _instruction_fault(frame).operands[0], balance
+                )
             raise
-        if opcode in LOGS:
+        if opcode in LOG_OPCODES:
             tracer.log(frame._log_entries[-1])
-        elif (opcode in CALLS or opcode in CREATES) and len(frame.children) == children:
-            tracer.refuse(frame)
+        elif (opcode in CALL_OPCODES or opcode in CREATE_OPCODES) and len(
+            frame.children
+        ) == children:
+            tracer.record_refused_call(frame)
 
-    base = stepping(step)
+    base = stepping_computation(step)
 
     class CallingComputation(base):  # type: ignore[valid-type, misc]
         @classmethod
@@ -489,11 +507,11 @@ def _call_node(message: Any, parent: Any, opcode: int | None) -> dict[str, Any]:
     if opcode is None:
         kind = "CREATE" if message.is_create else "CALL"
     else:
-        kind = CALLS.get(opcode) or CREATES[opcode]
+        kind = CALL_OPCODES.get(opcode) or CREATE_OPCODES[opcode]
     sender, target = message.sender, message.storage_address
     if kind in ("DELEGATECALL", "CALLCODE"):
         sender = parent.msg.storage_address
-        target = _address(_fault(parent).operands[1])
+        target = _address(_instruction_fault(parent).operands[1])
     node = {
         "type": kind,
         "from": hex_data(sender),
@@ -507,46 +525,48 @@ def _call_node(message: Any, parent: Any, opcode: int | None) -> dict[str, Any]:
     return node
 
 
-def _error_of(frame: Any) -> str:
+def _frame_error(frame: Any) -> str:
     """Return geth's error message for a failed frame."""
     if isinstance(frame._error, Revert):
         return "execution reverted"
     if getattr(frame, "latest", None) is not None:
-        return faults.frame_error(_fault(frame))
-    at, state = frame.msg.code_address, frame.state
-    is_precompile = state.precompile_at.get(at, at) in state.precompiles
+        return faults.frame_error(_instruction_fault(frame))
+    address, state = frame.msg.code_address, frame.state
+    is_precompile = state.precompile_at.get(address, address) in state.precompiles
     if is_precompile and type(frame._error) is VMError:
         return "precompiled failed"
-    return reason_of(frame._error)
+    return error_message(frame._error)
 
 
 def _refused_node(frame: Any) -> dict[str, Any]:
     """Describe the call or creation that a frame's latest instruction failed to start.
     py-evm creates no frame for it, but geth reports it.
     """
-    fault, own = _fault(frame), frame.msg
-    kind, operands = faults.name_of(fault.opcode, fault.fork), fault.operands
+    fault, message = _instruction_fault(frame), frame.msg
+    kind, operands = faults.opcode_name(fault.opcode, fault.fork), fault.operands
     offset, size = (operands[at] for at in faults.MEMORY_OPERANDS[kind][0])
     node = {
         "type": kind,
-        "from": hex_data(own.storage_address),
+        "from": hex_data(message.storage_address),
         "gasUsed": "0x0",
         "input": hex_data(bytes(frame._memory._bytes[offset : offset + size])),
         "error": "insufficient balance for transfer",
     }
-    if fault.opcode in CREATES:
+    if fault.opcode in CREATE_OPCODES:
         node |= _refused_creation(frame, fault)
     else:
         node |= {"to": hex_data(_address(operands[1])), "gas": hex(frame.returned_gas)}
         if kind != "STATICCALL":
-            node["value"] = hex(own.value if kind == "DELEGATECALL" else operands[2])
-    if own.depth >= STACK_DEPTH_LIMIT:
+            node["value"] = hex(
+                message.value if kind == "DELEGATECALL" else operands[2]
+            )
+    if message.depth >= STACK_DEPTH_LIMIT:
         node["error"] = "max call depth exceeded"
     return node
 
 
-def _refused_creation(frame: Any, fault: faults.Fault) -> dict[str, str]:
-    left, value = fault.gas - faults.charge(fault)[0], fault.operands[0]
+def _refused_creation(frame: Any, fault: faults.InstructionFault) -> dict[str, str]:
+    left, value = fault.gas - faults.gas_cost_and_error(fault)[0], fault.operands[0]
     fields = {"gas": hex(left - left // 64), "value": hex(value)}
     creator = frame.msg.storage_address
     if frame.state.get_balance(creator) < value:
@@ -557,17 +577,17 @@ def _refused_creation(frame: Any, fault: faults.Fault) -> dict[str, str]:
     return fields | {"error": "contract address collision", "gasUsed": hex(used)}
 
 
-def _forget_logs(node: dict[str, Any]) -> None:
+def _remove_logs(node: dict[str, Any]) -> None:
     """Remove the logs of a failed frame and of all its subcalls."""
     node.pop("logs", None)
     for child in node.get("calls", ()):
-        _forget_logs(child)
+        _remove_logs(child)
 
 
 def _log_node(entry: Any, index: int, position: int) -> dict[str, Any]:
-    _, at, topics, data = entry
+    _, address, topics, data = entry
     return {
-        "address": hex_data(at),
+        "address": hex_data(address),
         "topics": [f"0x{topic:064x}" for topic in topics],
         "data": hex_data(data),
         "index": hex(index),
@@ -584,11 +604,11 @@ class SelectorTracer(CallTracer):
     Source: go-ethereum eth/tracers/native/4byte.go.
     """
 
-    def answer(self, outcome: TransactionOutcome) -> dict[str, Any]:
+    def result(self, outcome: TransactionOutcome) -> dict[str, Any]:
         """Return the counts as {"selector-size": count}, without precompiles."""
         precompiles = set(map(hex_data, outcome.frame.state.precompiles))
         counts: Counter[str] = Counter()
-        unseen = [super().answer(outcome)]
+        unseen = [super().result(outcome)]
         while unseen:
             node = unseen.pop()
             unseen += node.get("calls", ())
@@ -596,7 +616,9 @@ class SelectorTracer(CallTracer):
                 node["input"][:SELECTOR_DIGITS],
                 node["input"][SELECTOR_DIGITS:],
             )
-            is_function = node["type"] in faults.CALLS and node["to"] not in precompiles
+            is_function = (
+                node["type"] in faults.CALL_OPCODES and node["to"] not in precompiles
+            )
             if is_function and len(selector) == SELECTOR_DIGITS:
                 counts[f"{selector}-{len(rest) // 2}"] += 1
         return dict(counts)
@@ -605,9 +627,9 @@ class SelectorTracer(CallTracer):
 class NoopTracer(PlainTracer):
     """geth's noopTracer, which records nothing."""
 
-    machine = ReferenceComputation
+    computation_class = ReferenceComputation
 
-    def answer(self, _: TransactionOutcome) -> dict[str, Any]:
+    def result(self, _: TransactionOutcome) -> dict[str, Any]:
         """Return an empty object."""
         return {}
 
@@ -631,9 +653,9 @@ class TouchTracer:
         self._gas_limit = gas_limit
         self._before: dict[Address, dict[str, str]] = {}
         self._slots: dict[Address, dict[int, int]] = {}
-        self.machine = stepping(self.step)
+        self.computation_class = stepping_computation(self.step)
 
-    def begin(self, state: ReferenceState, admitted: Admitted) -> None:
+    def begin(self, state: ReferenceState, admitted: ValidatedTransaction) -> None:
         """Record the initial values of the accounts that a transaction always accesses.
         These are the sender, the recipient, the coinbase and the EIP-7702 signers.
         """
@@ -647,17 +669,17 @@ class TouchTracer:
             self._touch_called(state, tx.to)
         for authorization in tx.authorizations:
             with contextlib.suppress(SignatureError):
-                self.touch(state, authority_of(authorization))
+                self.touch(state, recover_authority(authorization))
 
     def touch(self, state: ReferenceState, at: Address) -> None:
         """Record an account's current values, unless they are already recorded."""
         if at not in self._before:
             self._before[at] = _account(state, at)
 
-    def _touch_called(self, state: ReferenceState, at: Address) -> None:
+    def _touch_called(self, state: ReferenceState, address: Address) -> None:
         """Record a called account and its delegation target, if any (EIP-7702)."""
-        self.touch(state, at)
-        code = state.get_code(at)
+        self.touch(state, address)
+        code = state.get_code(address)
         if is_delegation(code):
             self.touch(state, Address(code[len(DELEGATION_PREFIX) :]))
 
@@ -665,38 +687,38 @@ class TouchTracer:
         """Record the account or slot that an opcode accesses, and then execute the
         opcode. If the opcode fails, discard that record.
         """
-        forget = self._note(frame, opcode)
+        forget = self._record_access(frame, opcode)
         try:
             execute(frame)
         except VMError:
             forget()
             raise
 
-    def _note(self, frame: Any, opcode: int) -> Callable[[], None]:
+    def _record_access(self, frame: Any, opcode: int) -> Callable[[], None]:
         """Record the account or slot that an opcode is about to access. Return a
         function that discards the record.
         """
         values = frame._stack.values
         state = frame.state
         if opcode in (SLOAD, SSTORE) and values:
-            at, slot = frame.msg.storage_address, values[-1]
-            slots = self._slots.setdefault(at, {})
+            address, slot = frame.msg.storage_address, values[-1]
+            slots = self._slots.setdefault(address, {})
             if slot not in slots:
-                slots[slot] = state.get_storage(at, slot)
+                slots[slot] = state.get_storage(address, slot)
                 return lambda: _drop(slots, [slot])
-        known = len(self._before)
+        count_before = len(self._before)
         if opcode in ADDRESS_OPCODES and values:
             self.touch(state, _address(values[-1]))
-        elif opcode in CALLS and len(values) >= CALL_OPERANDS:
+        elif opcode in CALL_OPCODES and len(values) >= CALL_OPERANDS:
             self._touch_called(state, _address(values[-2]))
-        elif opcode in CREATES:
-            created = _created(frame, CREATES[opcode])
+        elif opcode in CREATE_OPCODES:
+            created = _created_address(frame, CREATE_OPCODES[opcode])
             if created is not None:
                 self.touch(state, created)
-        added = list(self._before)[known:]
+        added = list(self._before)[count_before:]
         return lambda: _drop(self._before, added)
 
-    def answer(self, outcome: TransactionOutcome) -> dict[str, Any]:
+    def result(self, outcome: TransactionOutcome) -> dict[str, Any]:
         state = outcome.frame.state
         gas = self._gas_limit - outcome.frame._gas_meter.gas_remaining
         accounts = {
@@ -713,12 +735,12 @@ class TouchTracer:
         return {"gas": hex(gas), "accounts": accounts}
 
 
-def _drop(known: dict[Any, Any], keys: list[Any]) -> None:
+def _drop(table: dict[Any, Any], keys: list[Any]) -> None:
     for key in keys:
-        known.pop(key, None)
+        table.pop(key, None)
 
 
-def _created(frame: Any, kind: str) -> Address | None:
+def _created_address(frame: Any, kind: str) -> Address | None:
     """Return the address of the contract that a CREATE or CREATE2 opcode is about to
     create, whether or not the creation will succeed. Return None if CREATE2 has too few
     operands or oversized initcode.
@@ -727,19 +749,19 @@ def _created(frame: Any, kind: str) -> Address | None:
     if kind == "CREATE":
         nonce = frame.state.get_nonce(creator)
         return Address(generate_contract_address(creator, nonce))
-    most = frame.state.execution_context.rules.max_initcode_bytes
-    if len(values) < CREATE2_OPERANDS or values[-3] > most:
+    max_bytes = frame.state.execution_context.rules.max_initcode_bytes
+    if len(values) < CREATE2_OPERANDS or values[-3] > max_bytes:
         return None
     salt, size, offset = values[-CREATE2_OPERANDS:-1]
     code = bytes(frame._memory._bytes[offset : offset + size]).ljust(size, b"\0")
     return Address(generate_safe_contract_address(creator, salt, code))
 
 
-def _account(state: ReferenceState, at: Address) -> dict[str, str]:
+def _account(state: ReferenceState, address: Address) -> dict[str, str]:
     return {
-        "balance": hex(state.get_balance(at)),
-        "nonce": hex(state.get_nonce(at)),
-        "code": hex_data(state.get_code(at)),
+        "balance": hex(state.get_balance(address)),
+        "nonce": hex(state.get_nonce(address)),
+        "code": hex_data(state.get_code(address)),
     }
 
 
@@ -760,10 +782,10 @@ class AccessTracer:
 
     def __init__(self) -> None:
         self._warm: set[bytes] = set()
-        self._named: dict[bytes, set[int]] = {}
-        self.machine = stepping(self._step)
+        self._accessed_slots: dict[bytes, set[int]] = {}
+        self.computation_class = stepping_computation(self._step)
 
-    def begin(self, state: ReferenceState, admitted: Admitted) -> None:
+    def begin(self, state: ReferenceState, admitted: ValidatedTransaction) -> None:
         """Record the addresses that are already warm: the sender, the recipient, the
         coinbase (EIP-3651), the precompiles and the signers of authorizations.
         """
@@ -774,12 +796,14 @@ class AccessTracer:
         for signed in tx.authorizations:
             if signed.chain_id in (0, chain_id) and signed.nonce < MAX_NONCE:
                 with contextlib.suppress(SignatureError):
-                    self._warm.add(authority_of(signed))
-        for at, slots in tx.access_list:
-            self._slots_of(at).update(int.from_bytes(slot, "big") for slot in slots)
+                    self._warm.add(recover_authority(signed))
+        for address, slots in tx.access_list:
+            self._slots_of(address).update(
+                int.from_bytes(slot, "big") for slot in slots
+            )
 
-    def _slots_of(self, at: bytes) -> set[int]:
-        return self._named.setdefault(at, set())
+    def _slots_of(self, address: bytes) -> set[int]:
+        return self._accessed_slots.setdefault(address, set())
 
     def _step(self, frame: Any, opcode: int, execute: Opcode) -> None:
         values = frame._stack.values
@@ -787,21 +811,21 @@ class AccessTracer:
             self._slots_of(frame.msg.storage_address).add(values[-1])
         elif opcode in ADDRESS_OPCODES and values:
             self._slots_of((values[-1] & ADDRESS_MASK).to_bytes(20, "big"))
-        elif opcode in CALLS and len(values) >= CALL_OPERANDS:
+        elif opcode in CALL_OPCODES and len(values) >= CALL_OPERANDS:
             self._slots_of((values[-2] & ADDRESS_MASK).to_bytes(20, "big"))
         execute(frame)
 
-    def answer(self, _: TransactionOutcome) -> dict[str, Any]:
+    def result(self, _: TransactionOutcome) -> dict[str, Any]:
         """Return the access list as {address: [slot]}."""
         return {
             "0x" + at.hex(): list(map(hex, slots))
-            for at, slots in self._named.items()
+            for at, slots in self._accessed_slots.items()
             if slots or at not in self._warm
         }
 
 
-def tracer_for(
-    config: TracerConfig, gas_limit: int, budget: Budget, earlier_logs: int = 0
+def create_tracer(
+    config: TracerConfig, gas_limit: int, budget: TraceSizeBudget, earlier_logs: int = 0
 ) -> Tracer:
     """Create a tracer by name. `gas_limit` is the transaction's gas limit. `budget`
     limits the total size of all traces in one response. `earlier_logs` is the number of

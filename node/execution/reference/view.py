@@ -25,13 +25,13 @@ from chandlery.node.chain.transaction import (
     Transaction,
     decode_authorization,
 )
-from chandlery.node.execution.calls import BaseView, timed_out
+from chandlery.node.execution.calls import BaseView, timeout_result
 from chandlery.node.execution.chunks import Chunk
 from chandlery.node.execution.executor import (
-    BEACON_ROOTS,
-    CONSOLIDATIONS,
-    HISTORY,
-    WITHDRAWALS,
+    BEACON_ROOTS_CONTRACT,
+    CONSOLIDATIONS_CONTRACT,
+    HISTORY_CONTRACT,
+    WITHDRAWALS_CONTRACT,
     AccountOverride,
     AccountProof,
     BlockEnv,
@@ -46,31 +46,31 @@ from chandlery.node.execution.executor import (
 from chandlery.node.execution.reference.blocks import (
     BlockExecution,
     TransactionOutcome,
-    Uncommitted,
-    call_system,
-    context_of,
+    UncommittedBlock,
+    block_context,
+    call_system_contract,
+    header_state_root,
     run_transaction,
-    state_root_of,
 )
 from chandlery.node.execution.reference.machine import (
     DEEP_RECURSION,
     BlockContext,
     ReferenceState,
-    TimeLimit,
+    TimeLimitExceeded,
 )
 from chandlery.node.execution.reference.snapshot import export
 from chandlery.node.execution.reference.store import StateStore, StoredHead
-from chandlery.node.execution.reference.tracers import Budget, tracer_for
+from chandlery.node.execution.reference.tracers import TraceSizeBudget, create_tracer
 from chandlery.node.execution.reference.world import (
-    NOTHING,
+    EMPTY_ACCOUNT,
     Account,
     WorldState,
     hash_address,
     hash_slot,
-    remove_nothings,
+    remove_empty_accounts,
 )
 from chandlery.node.execution.validation import (
-    Admitted,
+    ValidatedTransaction,
     floor_gas,
     intrinsic_gas,
     max_cost,
@@ -82,13 +82,13 @@ from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 
 @dataclass(slots=True)
 class ReferenceScratch:
-    """The py-evm executor's implementation of `Scratch`, a disposable, writable copy of
-    a state.
+    """The py-evm executor's implementation of `ScratchState`, a disposable, writable
+    copy of a state.
     """
 
     world: WorldState
     context: BlockContext
-    context_of: Callable[[BlockEnv], BlockContext]
+    make_context: Callable[[BlockEnv], BlockContext]
     height: int
     """The height of the block whose state was copied."""
     simulated: tuple[Hash32, ...] = ()
@@ -119,7 +119,7 @@ class ReferenceScratch:
         return self.world.slot(account, slot)
 
     def edit(self, changes: Overrides) -> None:
-        override(self.world, changes)
+        apply_overrides(self.world, changes)
         self.edited |= changes.keys()
         self.precompile_at = {
             at: change.precompile
@@ -128,98 +128,104 @@ class ReferenceScratch:
         }
 
     def run(self, call: Call, tracer: TracerConfig | None = None) -> CallResult:
-        trace = None if tracer is None else tracer_for(tracer, call.gas, Budget())
+        trace = (
+            None
+            if tracer is None
+            else create_tracer(tracer, call.gas, TraceSizeBudget())
+        )
         context = self.context
         if not call.gas_price:
             context = replace(context, base_fee_per_gas=0)
         if call.blob_hashes and not call.blob_fee:
             context = replace(context, has_free_blobs=True)
         try:
-            tx = transaction_of(call, context.chain_id)
+            tx = call_to_transaction(call, context.chain_id)
         except rlp.RlpError as error:
-            return _failed(f"authorization is not decodable: {error}")
-        if problem := _problem(self.world, call, tx, context):
-            return _failed(problem)
+            return _failed_result(f"authorization is not decodable: {error}")
+        if problem := _call_start_error(self.world, call, tx, context):
+            return _failed_result(problem)
         state = ReferenceState(self.world, context)
         state.deadline = time.monotonic() + call.time_ms / 1_000
         state.precompile_at = self.precompile_at
-        admitted = Admitted(tx, call.sender)
+        admitted = ValidatedTransaction(tx, call.sender)
         if trace is not None:
-            state.computation_class = trace.machine
+            state.computation_class = trace.computation_class
             trace.begin(state, admitted)
         try:
             with DEEP_RECURSION:
                 outcome = run_transaction(state, admitted)
         except BaseException as error:
             self.world.abandon_transaction()
-            if isinstance(error, TimeLimit):
-                return timed_out(call)
+            if isinstance(error, TimeLimitExceeded):
+                return timeout_result(call)
             if isinstance(error, InsufficientFunds):
-                return _failed(str(error))
+                return _failed_result(str(error))
             raise
-        answer = None if trace is None else trace.answer(outcome)
-        return _result_of(outcome, call, answer)
+        answer = None if trace is None else trace.result(outcome)
+        return _to_call_result(outcome, call, answer)
 
     def begin_block(self, env: BlockEnv, parent: Hash32, beacon_root: Hash32) -> None:
         if env.number > self.height + len(self.simulated) + 1:
             self.simulated += (parent,)
-        self.context = self.context_of(env)
+        self.context = self.make_context(env)
         self.context.ancestor = self._ancestors(self.context.ancestor)
-        self._call_system(BEACON_ROOTS, beacon_root)
-        self._call_system(HISTORY, parent)
+        self._call_system(BEACON_ROOTS_CONTRACT, beacon_root)
+        self._call_system(HISTORY_CONTRACT, parent)
 
     def end_block(self) -> None:
-        self._call_system(WITHDRAWALS, b"")
-        self._call_system(CONSOLIDATIONS, b"")
+        self._call_system(WITHDRAWALS_CONTRACT, b"")
+        self._call_system(CONSOLIDATIONS_CONTRACT, b"")
 
-    def _call_system(self, at: Address, data: bytes) -> None:
+    def _call_system(self, address: Address, data: bytes) -> None:
         """Call a system contract and ignore any failure, because a state override may
         have replaced the contract's code.
         """
-        call_system(ReferenceState(self.world, self.context), at, data)
+        call_system_contract(ReferenceState(self.world, self.context), address, data)
 
-    def _ancestors(self, known: Callable[[int], bytes]) -> Callable[[int], bytes]:
+    def _ancestors(self, digest_of: Callable[[int], bytes]) -> Callable[[int], bytes]:
         """Extend a block hash lookup function to cover the simulated blocks."""
         first, simulated = self.height + 1, self.simulated
 
         def ancestor(height: int) -> bytes:
-            above = height - first
-            if above < 0:
-                return known(height)
-            return simulated[above] if above < len(simulated) else b""
+            offset = height - first
+            if offset < 0:
+                return digest_of(height)
+            return simulated[offset] if offset < len(simulated) else b""
 
-        return ancestor if simulated else known
+        return ancestor if simulated else digest_of
 
     def root(self) -> Hash32:
-        remove_nothings(self.world, self.edited)
-        return state_root_of(self.world, self.world.seal())
+        remove_empty_accounts(self.world, self.edited)
+        return header_state_root(self.world, self.world.seal())
 
     def copy(self) -> "ReferenceScratch":
         return replace(self, world=self.world.copy())
 
 
-def override(world: WorldState, overrides: Mapping[Address, AccountOverride]) -> None:
+def apply_overrides(
+    world: WorldState, overrides: Mapping[Address, AccountOverride]
+) -> None:
     """Apply eth_call state overrides to `world`. A later revert does not undo them."""
-    for at, change in overrides.items():
-        nonce, balance, root, code_hash = world.get(at)
+    for address, change in overrides.items():
+        nonce, balance, root, code_hash = world.get(address)
         account = Account(
             nonce if change.nonce is None else change.nonce,
             balance if change.balance is None else change.balance,
             root,
             code_hash,
         )
-        world.set(at, account)
+        world.set(address, account)
         if change.code is not None:
-            world.set_code(at, change.code)
+            world.set_code(address, change.code)
         if change.state is not None:
-            world.wipe(at)
+            world.clear_storage(address)
         for slots in (change.state or {}, change.state_diff):
             for slot, value in slots.items():
-                world.set_slot(at, slot, value)
-    world.settle()
+                world.set_slot(address, slot, value)
+    world.commit_changes()
 
 
-def transaction_of(call: Call, chain_id: int) -> Transaction:
+def call_to_transaction(call: Call, chain_id: int) -> Transaction:
     """Convert a call to an unsigned transaction. Raises RlpError."""
     authorizations: tuple[Authorization, ...] = tuple(
         decode_authorization(rlp.decode(raw)) for raw in call.authorizations
@@ -248,7 +254,9 @@ def transaction_of(call: Call, chain_id: int) -> Transaction:
     )
 
 
-def _result_of(outcome: TransactionOutcome, call: Call, trace: object) -> CallResult:
+def _to_call_result(
+    outcome: TransactionOutcome, call: Call, trace: object
+) -> CallResult:
     return CallResult(
         output=outcome.output,
         gas_used=outcome.gas_used,
@@ -259,7 +267,7 @@ def _result_of(outcome: TransactionOutcome, call: Call, trace: object) -> CallRe
     )
 
 
-def _problem(
+def _call_start_error(
     world: WorldState, call: Call, tx: Transaction, context: BlockContext
 ) -> str:
     """Return the reason why a call cannot start, or "" if it can."""
@@ -269,7 +277,7 @@ def _problem(
             f"is below {context.base_fee_per_gas}"
         )
     rules = context.rules
-    blob_price = BlobRules.of(rules.fork).base_fee(context.excess_blob_gas)
+    blob_price = BlobRules.for_fork(rules.fork).base_fee(context.excess_blob_gas)
     if call.blob_fee and call.blob_fee < blob_price:
         return (
             f"max fee per blob gas less than block blob gas fee: {call.blob_fee} "
@@ -289,19 +297,19 @@ def _problem(
     return ""
 
 
-def _failed(error: str) -> CallResult:
+def _failed_result(error: str) -> CallResult:
     return CallResult(b"", 0, error)
 
 
 Build = Callable[
     [StoredHead, Header, BlockEnv, Sequence[bytes], BuildLimits],
-    tuple[BuiltBlock, Uncommitted],
+    tuple[BuiltBlock, UncommittedBlock],
 ]
 """The type of a function that builds a block on a stored state. The new block is not
 stored.
 """
 
-TRACE_TIME_S = 30.0
+TRACE_TIME_LIMIT_S = 30.0
 
 
 class ReferenceView(BaseView):
@@ -312,7 +320,7 @@ class ReferenceView(BaseView):
         store: StateStore,
         head: StoredHead,
         chain_id: int,
-        admit: Callable[[bytes], Admitted],
+        admit: Callable[[bytes], ValidatedTransaction],
         build: Build,
     ) -> None:
         self._store = store
@@ -345,20 +353,20 @@ class ReferenceView(BaseView):
 
     def accounts(self, accounts: Sequence[Address]) -> list[tuple[int, int]]:
         """Return the nonce and balance of each account."""
-        found = [self._account(at) for at in accounts]
-        return [(account.nonce, account.balance) for account in found]
+        states = [self._account(at) for at in accounts]
+        return [(account.nonce, account.balance) for account in states]
 
     def export(self, cursor: bytes, leaves: int) -> Chunk:
         return export(self._store, self._head.root, cursor, leaves)
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
         load = self._store.node
-        found = self._account(account)
-        root = found.storage_root
+        state = self._account(account)
+        root = state.storage_root
         return AccountProof(
-            balance=found.balance,
-            nonce=found.nonce,
-            code_hash=found.code_hash,
+            balance=state.balance,
+            nonce=state.nonce,
+            code_hash=state.code_hash,
             storage_root=root,
             account_proof=trie.prove(load, self._head.root, hash_address(account)),
             storage_proofs=tuple(
@@ -382,8 +390,11 @@ class ReferenceView(BaseView):
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> tuple[BuiltBlock, "ReferenceView"]:
-        built, made = self._build(self._head, parent, env, raws, limits)
-        store, head = self._store.with_block(made.head, made.sealed), made.head
+        built, post_state = self._build(self._head, parent, env, raws, limits)
+        store, head = (
+            self._store.with_block(post_state.head, post_state.sealed),
+            post_state.head,
+        )
         return built, ReferenceView(
             store, head, self._chain_id, self._admit, self._build
         )
@@ -393,37 +404,37 @@ class ReferenceView(BaseView):
     ) -> list[Any]:
         """Trace a block's transactions. Raises TraceError."""
         decoded = Block.decode(block)
-        context = self._context(BlockEnv.of(decoded.header))
+        context = self._context(BlockEnv.from_header(decoded.header))
         execution = BlockExecution(self._world(), context, self._head.digest)
-        execution.state.deadline = time.monotonic() + TRACE_TIME_S
-        answers, budget, logs = [], Budget(), 0
+        execution.state.deadline = time.monotonic() + TRACE_TIME_LIMIT_S
+        answers, budget, logs = [], TraceSizeBudget(), 0
         last = len(decoded.transactions) - 1 if only is None else only
-        for at, raw in enumerate(decoded.transactions[: last + 1]):
+        for index, raw in enumerate(decoded.transactions[: last + 1]):
             admitted = self._admit(raw)
             try:
-                if only not in (None, at):
+                if only not in (None, index):
                     logs += len(execution.run(raw, admitted).logs)
                     continue
-                trace = tracer_for(tracer, admitted.tx.gas_limit, budget, logs)
-                execution.state.computation_class = trace.machine
+                trace = create_tracer(tracer, admitted.tx.gas_limit, budget, logs)
+                execution.state.computation_class = trace.computation_class
                 trace.begin(execution.state, admitted)
                 outcome = execution.run(raw, admitted)
-                answers.append(trace.answer(outcome))
+                answers.append(trace.result(outcome))
                 logs += len(outcome.logs)
-            except TimeLimit:
+            except TimeLimitExceeded:
                 raise TraceError(
-                    f"the trace took longer than {TRACE_TIME_S:g} s"
+                    f"the trace took longer than {TRACE_TIME_LIMIT_S:g} s"
                 ) from None
         return answers
 
-    def _account(self, at: Address) -> Account:
-        return self._store.account(self._head.root, at) or NOTHING
+    def _account(self, address: Address) -> Account:
+        return self._store.account(self._head.root, address) or EMPTY_ACCOUNT
 
     def _world(self) -> WorldState:
         return self._store.world(self._head.root)
 
     def _context(self, env: BlockEnv) -> BlockContext:
-        context = context_of(env, self._chain_id, self._store, self._head.root)
+        context = block_context(env, self._chain_id, self._store, self._head.root)
         stored, newest = context.ancestor, self._head.height + self._store.number_ahead
 
         def ancestor(height: int) -> bytes:

@@ -13,18 +13,18 @@ from functools import lru_cache
 from typing import Any, NamedTuple, Protocol, Self
 
 from chandlery.common.ethereum import rlp
-from chandlery.node.execution.dev import Known, Missing
+from chandlery.node.execution.dev import FetchedRemoteState, MissingRemoteState
 from chandlery.node.primitives import trie
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, Node
 from chandlery.node.primitives.types import Address, Hash32
 
 EMPTY_CODE_HASH = keccak256(b"")
-CACHED_HASHES = 100_000
+HASH_CACHE_SIZE = 100_000
 _MISSING = object()
 
 
-class Source(Protocol):
+class NodeSource(Protocol):
     """A source of trie nodes and bytecode. Both lookups raise KeyError if not found."""
 
     def node(self, digest: bytes) -> Node: ...
@@ -47,7 +47,7 @@ class Account(NamedTuple):
         return not self.nonce and not self.balance and self.code_hash == EMPTY_CODE_HASH
 
 
-NOTHING = Account()
+EMPTY_ACCOUNT = Account()
 
 
 class Storage:
@@ -82,7 +82,7 @@ class WorldState:
     local changes, and its root is not the real state root.
     """
 
-    def __init__(self, source: Source, root: Hash32) -> None:
+    def __init__(self, source: NodeSource, root: Hash32) -> None:
         self.source = source
         self.root = root
         self.accounts: dict[Address, Account | None] = {}
@@ -134,14 +134,14 @@ class WorldState:
                 if account is not None and account.is_empty:
                     accounts[key] = None
                     self.storages[key] = Storage(self.wiped_root)
-        self.settle()
+        self.commit_changes()
 
     def abandon_transaction(self) -> None:
         """Undo everything since the last `end_transaction`."""
         self.revert(0)
-        self.settle()
+        self.commit_changes()
 
-    def settle(self) -> None:
+    def commit_changes(self) -> None:
         """Make all changes so far irreversible, and clear the per-transaction data:
         warm addresses, warm slots and transient storage.
         """
@@ -164,7 +164,7 @@ class WorldState:
 
     def get(self, at: Address) -> Account:
         """Return an account, or an empty one if it does not exist."""
-        return self.find(at) or NOTHING
+        return self.find(at) or EMPTY_ACCOUNT
 
     def set(self, at: Address, account: Account) -> None:
         """Write an account. The write counts as a touch under EIP-161, so an empty
@@ -211,7 +211,7 @@ class WorldState:
         """Remove an account with its storage."""
         self.find(at)
         # Clear the storage first, because that needs the account's storage root.
-        self.wipe(at)
+        self.clear_storage(at)
         self.put(self.accounts, at, None)
 
     # -- storage
@@ -250,7 +250,7 @@ class WorldState:
         self._journal.append((storage.values, slot, old))
         storage.values[slot] = value
 
-    def wipe(self, at: Address) -> None:
+    def clear_storage(self, at: Address) -> None:
         """Empty an account's storage."""
         self.storage(at)
         self.put(self.storages, at, Storage(self.wiped_root))
@@ -265,65 +265,65 @@ class WorldState:
         nodes: dict[bytes, Node] = {}
         changes: dict[bytes, bytes] = {}
         used_codes: dict[bytes, bytes] = {}
-        for at, account in self.accounts.items():
-            final = self._final(at, account, nodes)
-            if final == self.base.get(at):
+        for address, account in self.accounts.items():
+            final = self._finalize_account(address, account, nodes)
+            if final == self.base.get(address):
                 continue
-            changes[hash_address(at)] = self._leaf(final)
+            changes[hash_address(address)] = self._encode_leaf(final)
             if final is not None and final.code_hash in self.codes:
                 used_codes[final.code_hash] = self.codes[final.code_hash]
         root = trie.update(self.source.node, self.root, changes, nodes)
         return StoreAdditions(root, nodes, used_codes)
 
-    def _final(
-        self, at: Address, account: Account | None, nodes: dict[bytes, Node]
+    def _finalize_account(
+        self, address: Address, account: Account | None, nodes: dict[bytes, Node]
     ) -> Account | None:
-        storage = self.storages.get(at)
+        storage = self.storages.get(address)
         if account is None or storage is None:
             return account
         base = storage.base
         changes: dict[bytes, bytes] = {
-            hash_slot(slot): self._word(value)
+            hash_slot(slot): self._encode_slot_value(value)
             for slot, value in storage.values.items()
             if value != base.get(slot, 0)
         }
         root = trie.update(self.source.node, storage.root, changes, nodes)
         return Account(account.nonce, account.balance, root, account.code_hash)
 
-    def _leaf(self, account: Account | None) -> bytes:
+    def _encode_leaf(self, account: Account | None) -> bytes:
         """Encode an account as a trie value. Empty bytes delete the account."""
         return b"" if account is None else encode_account(account)
 
-    def _word(self, value: int) -> bytes:
+    def _encode_slot_value(self, value: int) -> bytes:
         """Encode a storage value for the trie. Zero is encoded as empty bytes, which
         deletes the slot.
         """
         return rlp.encode(rlp.from_int(value)) if value else b""
 
-    def _load(self, at: Address) -> Account | None:
-        return load_account(self.source, self.root, at)
+    def _load(self, address: Address) -> Account | None:
+        return load_account(self.source, self.root, address)
 
-    def _load_slot(self, at: Address, storage: Storage, slot: int) -> int:
+    def _load_slot(self, address: Address, storage: Storage, slot: int) -> int:
         if storage.root == EMPTY_TRIE_ROOT:
             return 0
         raw = trie.get(self.source.node, storage.root, hash_slot(slot))
         return rlp.to_int(rlp.decode(raw)) if raw else 0
 
 
-def remove_nothings(world: WorldState, accounts: Iterable[Address]) -> None:
+def remove_empty_accounts(world: WorldState, accounts: Iterable[Address]) -> None:
     """Delete those of the given accounts that have no nonce, balance, code
     or storage.
     """
-    for at in accounts:
-        if world.get(at).is_empty and not _has_storage(world, at):
-            world.delete(at)
+    for address in accounts:
+        if world.get(address).is_empty and not _has_storage(world, address):
+            world.delete(address)
 
 
-def _has_storage(world: WorldState, at: Address) -> bool:
+def _has_storage(world: WorldState, address: Address) -> bool:
     """Return whether the account has any nonzero storage slot. State overrides can give
     storage even to an account without code.
     """
-    storage = world.storage(at)
+    storage = world.storage(address)
     is_empty = storage.root in (EMPTY_TRIE_ROOT, world.wiped_root)
     if any(storage.values.values()) or is_empty:
         return any(storage.values.values())
@@ -340,7 +340,7 @@ class StoreAdditions(NamedTuple):
     codes: Mapping[bytes, bytes]
 
 
-def load_account(source: Source, root: Hash32, at: Address) -> Account | None:
+def load_account(source: NodeSource, root: Hash32, at: Address) -> Account | None:
     """Look up an account in the state with the given root."""
     raw = trie.get(source.node, root, hash_address(at))
     return decode_account(raw) if raw else None
@@ -365,13 +365,13 @@ def encode_account(account: Account) -> bytes:
     )
 
 
-@lru_cache(CACHED_HASHES)
+@lru_cache(HASH_CACHE_SIZE)
 def hash_slot(slot: int) -> Hash32:
     """Return a slot's key in the storage trie."""
     return keccak256(slot.to_bytes(32, "big"))
 
 
-@lru_cache(CACHED_HASHES)
+@lru_cache(HASH_CACHE_SIZE)
 def hash_address(at: Address) -> Hash32:
     """Return an account's key in the state trie."""
     return keccak256(at)
@@ -380,13 +380,13 @@ def hash_address(at: Address) -> Hash32:
 OWN_STORAGE = bytes(32)
 
 
-def _wiped() -> tuple[Hash32, dict[bytes, Node]]:
+def _build_wiped_trie() -> tuple[Hash32, dict[bytes, Node]]:
     nodes: dict[bytes, Node] = {}
     entry = {OWN_STORAGE: rlp.encode(b"\1")}
     return trie.update(nodes.__getitem__, EMPTY_TRIE_ROOT, entry, nodes), nodes
 
 
-WIPED_ROOT, WIPED_NODES = _wiped()
+WIPED_ROOT, WIPED_NODES = _build_wiped_trie()
 """A special storage root that means "this account's storage was cleared". It is used on
 a chain that was forked from a remote chain. The account's slots then read as zero and
 are not fetched from the remote chain.
@@ -398,7 +398,7 @@ from the remote chain again.
 """
 
 
-class Remote:
+class RemoteStateCache:
     """A cache of the accounts, slots and block hashes of the remote chain that was
     forked. It records cache misses, so that the caller can fetch those values.
     """
@@ -417,10 +417,10 @@ class Remote:
 
     def account(self, at: Address) -> Account | None:
         """Return an account, or None if it does not exist or is not fetched yet."""
-        found = self._accounts.get(at)
-        if found is None:
+        state = self._accounts.get(at)
+        if state is None:
             self._no_accounts[at] = None
-        return None if found is None or found.is_empty else found
+        return None if state is None or state.is_empty else state
 
     def slot(self, at: Address, slot: int) -> int:
         """Return the cached value of a storage slot on the remote chain. On a cache
@@ -431,47 +431,47 @@ class Remote:
             self._no_accounts[at] = None
         elif not account.nonce and account.code_hash == EMPTY_CODE_HASH:
             return 0  # An account with neither a nonce nor code cannot have storage.
-        found = self._slots.get((at, slot))
-        if found is None:
+        value = self._slots.get((at, slot))
+        if value is None:
             self._no_slots[at, slot] = None
-        return found or 0
+        return value or 0
 
     def digest(self, number: int) -> bytes:
         """Return the cached hash of a block on the remote chain. On a cache miss,
         record the block as missing and return empty bytes.
         """
-        found = self._digests.get(number)
-        if found is None:
+        block_hash = self._digests.get(number)
+        if block_hash is None:
             self._no_digests[number] = None
-        return found or b""
+        return block_hash or b""
 
-    def missing(self) -> Missing:
+    def missing_state(self) -> MissingRemoteState:
         """Return the accounts, slots and block hashes that were requested but not found
-        in the cache. `learn` resets this record.
+        in the cache. `add_remote_state` resets this record.
         """
-        return Missing(
+        return MissingRemoteState(
             tuple(self._no_accounts), tuple(self._no_slots), tuple(self._no_digests)
         )
 
-    def learn(self, known: Known) -> None:
+    def add_remote_state(self, known: FetchedRemoteState) -> None:
         """Add fetched values to the cache and clear the record of missing values."""
-        for at, (nonce, balance, code) in known.accounts.items():
+        for address, (nonce, balance, code) in known.accounts.items():
             digest = keccak256(code)
             self.codes[digest] = code
             account = Account(nonce, balance, code_hash=digest)
-            self._accounts.setdefault(at, account)
-        for place, word in known.slots.items():
-            self._slots.setdefault(place, word)
+            self._accounts.setdefault(address, account)
+        for slot_key, word in known.slots.items():
+            self._slots.setdefault(slot_key, word)
         self._digests.update(known.digests)
         self._forget_missing()
 
 
-class ForkedSource(Source, Protocol):
+class ForkedSource(NodeSource, Protocol):
     """A source of trie nodes and bytecode for a forked chain. `remote` caches the
     values that were fetched from the remote chain.
     """
 
-    remote: Remote
+    remote: RemoteStateCache
 
 
 class ForkedWorld(WorldState):
@@ -487,14 +487,14 @@ class ForkedWorld(WorldState):
     is_forked = True
     source: ForkedSource
 
-    def _load(self, at: Address) -> Account | None:
-        own = super()._load(at)
-        if own is None:
-            return self.source.remote.account(at)
-        if own == TOMBSTONE:
-            self.storages[at] = Storage(WIPED_ROOT)
+    def _load(self, address: Address) -> Account | None:
+        local_account = super()._load(address)
+        if local_account is None:
+            return self.source.remote.account(address)
+        if local_account == TOMBSTONE:
+            self.storages[address] = Storage(WIPED_ROOT)
             return None
-        return own
+        return local_account
 
     def storage(self, at: Address) -> Storage:
         """Return the cached storage of an account."""
@@ -503,7 +503,7 @@ class ForkedWorld(WorldState):
         self.find(at)
         return super().storage(at)
 
-    def _load_slot(self, at: Address, storage: Storage, slot: int) -> int:
+    def _load_slot(self, address: Address, storage: Storage, slot: int) -> int:
         load, root = self.source.node, storage.root
         if root != EMPTY_TRIE_ROOT:
             raw = trie.get(load, root, hash_slot(slot))
@@ -511,10 +511,10 @@ class ForkedWorld(WorldState):
                 return rlp.to_int(rlp.decode(raw))
             if trie.get(load, root, OWN_STORAGE):
                 return 0
-        return self.source.remote.slot(at, slot)
+        return self.source.remote.slot(address, slot)
 
-    def _leaf(self, account: Account | None) -> bytes:
-        return super()._leaf(account or TOMBSTONE)
+    def _encode_leaf(self, account: Account | None) -> bytes:
+        return super()._encode_leaf(account or TOMBSTONE)
 
-    def _word(self, value: int) -> bytes:
+    def _encode_slot_value(self, value: int) -> bytes:
         return rlp.encode(rlp.from_int(value))

@@ -12,7 +12,7 @@ from chandlery.node.chain.block import (
     Header,
     cumulative_gas,
     decode_receipt,
-    gas_used_each,
+    gas_used_per_transaction,
     log_count,
 )
 from chandlery.node.chain.hardforks import GAS_PER_BLOB, BlobRules, fork_at
@@ -24,52 +24,54 @@ from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import Methods
 from chandlery.node.rpc.errors import invalid_params, server_error
 from chandlery.node.rpc.formats import (
-    WAITING,
-    Before,
+    PENDING_POSITION,
+    PrecedingTotals,
     block_json,
     hex_data,
-    place_of,
+    pooled_transaction_json,
     receipt_json,
     receipts_json,
     transaction_json,
-    waiting_json,
+    transaction_position,
 )
 from chandlery.node.rpc.params import BlockId, Params
 
 MAX_FEE_HISTORY_BLOCKS = 1_024
-SHORT_FEE_HISTORY = 20
+SHORT_FEE_HISTORY_BLOCKS = 20
 """An eth_feeHistory request counts as short if it covers at most this many of the
 newest blocks. Wallets send such requests. The newest blocks are cached, so a short
 request needs no worker thread.
 """
 MAX_PERCENTILES = 100
 Receipts: TypeAlias = list[dict[str, Any]] | orjson.Fragment | None
-FEW_SIGNATURES = 2
+MAX_INLINE_RECOVERIES = 2
 """Maximum number of transaction signatures to recover directly on the event loop. For
 so few signatures, that is faster than using a worker thread.
 """
-MAX_REMEMBERED = 64
+MAX_CACHED_BLOCKS = 64
 
 T = TypeVar("T")
 
 
-class PerBlock(Generic[T]):
-    """A thread-safe cache of one value per block, for at most MAX_REMEMBERED blocks."""
+class PerBlockCache(Generic[T]):
+    """A thread-safe cache of one value per block, for at most MAX_CACHED_BLOCKS
+    blocks.
+    """
 
     def __init__(self) -> None:
-        self._known: dict[Hash32, T] = {}
+        self._values: dict[Hash32, T] = {}
         self._lock = Lock()
 
     def get(self, digest: Hash32) -> T | None:
         """Return the cached value for a block, or None."""
-        return self._known.get(digest)
+        return self._values.get(digest)
 
     def put(self, digest: Hash32, value: T) -> None:
         """Cache a value, and evict the oldest one if the cache is full."""
         with self._lock:
-            self._known[digest] = value
-            if len(self._known) > MAX_REMEMBERED:
-                del self._known[next(iter(self._known))]
+            self._values[digest] = value
+            if len(self._values) > MAX_CACHED_BLOCKS:
+                del self._values[next(iter(self._values))]
 
 
 class BlockMethods:
@@ -77,11 +79,11 @@ class BlockMethods:
 
     def __init__(self, chain: Chain) -> None:
         self._chain = chain
-        self._known_senders: PerBlock[list[Address]] = PerBlock()
-        self._log_starts: PerBlock[list[int]] = PerBlock()
-        self._paid: PerBlock[list[tuple[int, int]]] = PerBlock()
+        self._sender_cache: PerBlockCache[list[Address]] = PerBlockCache()
+        self._log_index_cache: PerBlockCache[list[int]] = PerBlockCache()
+        self._tip_cache: PerBlockCache[list[tuple[int, int]]] = PerBlockCache()
 
-    def table(self) -> Methods:
+    def method_table(self) -> Methods:
         """Return the handlers by method name."""
         return {
             "eth_blockNumber": self.block_number,
@@ -114,106 +116,130 @@ class BlockMethods:
 
     async def get_block(self, raw: Any) -> dict[str, Any] | None:
         params = Params(raw, 2)
-        return await self._block(params.block(0, default=None), params.flag(1))
+        return await self._block_json(params.block(0, default=None), params.flag(1))
 
     async def get_block_by_hash(self, raw: Any) -> dict[str, Any] | None:
         params = Params(raw, 2)
-        return await self._block(BlockId(digest=params.hash(0)), params.flag(1))
+        return await self._block_json(BlockId(digest=params.hash(0)), params.flag(1))
 
-    async def _block(self, block_id: BlockId, full: bool) -> dict[str, Any] | None:
-        found = await self._chain.head_at(block_id)
-        if found is None:
+    async def _block_json(self, block_id: BlockId, full: bool) -> dict[str, Any] | None:
+        block_head = await self._chain.find_block(block_id)
+        if block_head is None:
             return None
-        block = found.block
+        block = block_head.block
         senders = await self._senders(block.transactions) if full else None
         if block_id.tag != "pending":
             return block_json(block, senders)
         answer = block_json(block, None)
         if senders is not None:
             answer["transactions"] = [
-                transaction_json(decode_transaction(raw), sender, WAITING, None)
+                transaction_json(
+                    decode_transaction(raw), sender, PENDING_POSITION, None
+                )
                 for raw, sender in zip(block.transactions, senders, strict=True)
             ]
         return {**answer, "hash": None, "nonce": None, "miner": None}
 
-    async def _senders(self, raws: Sequence[bytes]) -> list[Address]:
+    async def _senders(self, raw_txs: Sequence[bytes]) -> list[Address]:
         chain = self._chain
-        if len(raws) <= FEW_SIGNATURES:
-            return chain.senders(raws)
-        return await chain.blocking(lambda: chain.senders(raws))
+        if len(raw_txs) <= MAX_INLINE_RECOVERIES:
+            return chain.recover_senders(raw_txs)
+        return await chain.run_blocking(lambda: chain.recover_senders(raw_txs))
 
     async def count_by_number(self, raw: Any) -> str | None:
-        return await self._count(Params(raw, 1).block(0, default=None))
+        return await self._transaction_count(Params(raw, 1).block(0, default=None))
 
     async def count_by_hash(self, raw: Any) -> str | None:
-        return await self._count(BlockId(digest=Params(raw, 1).hash(0)))
+        return await self._transaction_count(BlockId(digest=Params(raw, 1).hash(0)))
 
-    async def _count(self, block_id: BlockId) -> str | None:
-        found = await self._chain.head_at(block_id)
-        return None if found is None else hex(len(found.block.transactions))
+    async def _transaction_count(self, block_id: BlockId) -> str | None:
+        block_head = await self._chain.find_block(block_id)
+        return None if block_head is None else hex(len(block_head.block.transactions))
 
     async def uncle_count_by_number(self, raw: Any) -> str | None:
-        found = await self._chain.head_at(Params(raw, 1).block(0, default=None))
-        return None if found is None else "0x0"
+        block_head = await self._chain.find_block(Params(raw, 1).block(0, default=None))
+        return None if block_head is None else "0x0"
 
     async def uncle_count_by_hash(self, raw: Any) -> str | None:
-        found = await self._chain.head_at(BlockId(digest=Params(raw, 1).hash(0)))
-        return None if found is None else "0x0"
+        block_head = await self._chain.find_block(
+            BlockId(digest=Params(raw, 1).hash(0))
+        )
+        return None if block_head is None else "0x0"
 
     async def no_uncle(self, raw: Any) -> None:
         """Return null, because this chain has no uncles."""
         Params(raw, 2)
 
     async def get_transaction(self, raw: Any) -> dict[str, Any] | None:
-        wanted = Params(raw, 1).hash(0)
-        place = await self._chain.read(lambda: self._chain.locate(wanted))
-        if place is not None:
-            return await self._by_index(BlockId(number=place[0]), place[1])
-        waiting = await self._chain.read(lambda: self._chain.pooled(wanted))
-        return None if waiting is None else waiting_json(waiting)
+        tx_hash = Params(raw, 1).hash(0)
+        location = await self._chain.read(
+            lambda: self._chain.locate_transaction(tx_hash)
+        )
+        if location is not None:
+            return await self._transaction_by_index(
+                BlockId(number=location[0]), location[1]
+            )
+        waiting = await self._chain.read(
+            lambda: self._chain.pooled_transaction(tx_hash)
+        )
+        return None if waiting is None else pooled_transaction_json(waiting)
 
     async def by_number_and_index(self, raw: Any) -> dict[str, Any] | None:
         params = Params(raw, 2)
-        return await self._by_index(params.block(0, default=None), params.quantity(1))
+        return await self._transaction_by_index(
+            params.block(0, default=None), params.quantity(1)
+        )
 
     async def by_hash_and_index(self, raw: Any) -> dict[str, Any] | None:
         params = Params(raw, 2)
-        return await self._by_index(BlockId(digest=params.hash(0)), params.quantity(1))
+        return await self._transaction_by_index(
+            BlockId(digest=params.hash(0)), params.quantity(1)
+        )
 
-    async def _by_index(self, block_id: BlockId, at: int) -> dict[str, Any] | None:
-        found = await self._chain.head_at(block_id)
-        if found is None or at >= len(found.block.transactions):
+    async def _transaction_by_index(
+        self, block_id: BlockId, index: int
+    ) -> dict[str, Any] | None:
+        block_head = await self._chain.find_block(block_id)
+        if block_head is None or index >= len(block_head.block.transactions):
             return None
-        block, raw = found.block, found.block.transactions[at]
+        block, raw = block_head.block, block_head.block.transactions[index]
         [sender] = await self._senders([raw])
         tx = decode_transaction(raw)
         if block_id.tag == "pending":
-            return transaction_json(tx, sender, WAITING, None)
-        return transaction_json(tx, sender, place_of(block.header, at), block.header)
+            return transaction_json(tx, sender, PENDING_POSITION, None)
+        return transaction_json(
+            tx, sender, transaction_position(block.header, index), block.header
+        )
 
     async def raw_by_number_and_index(self, raw: Any) -> str | None:
         """Return an encoded transaction, or null. Params: [block, index]."""
         params = Params(raw, 2)
-        return await self._raw_at(params.block(0, default=None), params.quantity(1))
+        return await self._raw_transaction_at(
+            params.block(0, default=None), params.quantity(1)
+        )
 
     async def raw_by_hash_and_index(self, raw: Any) -> str | None:
         """Return an encoded transaction, or null. Params: [block hash, index]."""
         params = Params(raw, 2)
-        return await self._raw_at(BlockId(digest=params.hash(0)), params.quantity(1))
+        return await self._raw_transaction_at(
+            BlockId(digest=params.hash(0)), params.quantity(1)
+        )
 
-    async def _raw_at(self, block_id: BlockId, at: int) -> str | None:
-        found = await self._chain.head_at(block_id)
-        if found is None or at >= len(found.block.transactions):
+    async def _raw_transaction_at(self, block_id: BlockId, index: int) -> str | None:
+        block_head = await self._chain.find_block(block_id)
+        if block_head is None or index >= len(block_head.block.transactions):
             return None
-        return hex_data(found.block.transactions[at])
+        return hex_data(block_head.block.transactions[index])
 
     async def get_raw_transaction(self, raw: Any) -> str | None:
         """Return an encoded transaction, or null if it is unknown. Params: [hash]."""
-        wanted = Params(raw, 1).hash(0)
-        found = await self._chain.block_with(wanted)
-        if found is not None:
-            return hex_data(found[0].block.transactions[found[1]])
-        waiting = await self._chain.read(lambda: self._chain.pooled(wanted))
+        tx_hash = Params(raw, 1).hash(0)
+        located = await self._chain.block_containing(tx_hash)
+        if located is not None:
+            return hex_data(located[0].block.transactions[located[1]])
+        waiting = await self._chain.read(
+            lambda: self._chain.pooled_transaction(tx_hash)
+        )
         return hex_data(waiting.raw) if waiting else None
 
     async def get_receipt(self, raw: Any) -> dict[str, Any] | None:
@@ -221,36 +247,38 @@ class BlockMethods:
 
     async def receipt(self, transaction_hash: Hash32) -> dict[str, Any] | None:
         """Return a transaction's receipt, or None if it is not in a block."""
-        found = await self._chain.block_with(transaction_hash)
-        if found is None:
+        located = await self._chain.block_containing(transaction_hash)
+        if located is None:
             return None
-        made, position = found
-        block, receipts = made.block, made.receipts
+        stored_block, position = located
+        block, receipts = stored_block.block, stored_block.receipts
         [sender] = await self._senders([block.transactions[position]])
-        before = self._before(block, receipts, position)
+        before = self._preceding_totals(block, receipts, position)
         receipt = decode_receipt(receipts[position])
         return receipt_json(
             block, position, receipt, sender, before, self._blob_base_fee(block)
         )
 
-    def _before(self, block: Block, receipts: Sequence[bytes], position: int) -> Before:
-        starts = self._log_starts.get(block.digest)
+    def _preceding_totals(
+        self, block: Block, receipts: Sequence[bytes], position: int
+    ) -> PrecedingTotals:
+        starts = self._log_index_cache.get(block.digest)
         if starts is None:
             starts = [0, *accumulate(map(log_count, receipts))]
-            self._log_starts.put(block.digest, starts)
+            self._log_index_cache.put(block.digest, starts)
         gas = cumulative_gas(receipts[position - 1]) if position else 0
-        return Before(gas, starts[position])
+        return PrecedingTotals(gas, starts[position])
 
     async def get_block_receipts(self, raw: Any) -> Receipts:
         block_id = Params(raw, 1).block(0, default=None)
-        found = await self._chain.head_at(block_id)
-        if found is None:
+        block_head = await self._chain.find_block(block_id)
+        if block_head is None:
             return None
-        block, receipts = found.block, found.receipts
-        senders = self._known_senders.get(block.digest)
+        block, receipts = block_head.block, block_head.receipts
+        senders = self._sender_cache.get(block.digest)
         if senders is None:
             senders = await self._senders(block.transactions)
-            self._known_senders.put(block.digest, senders)
+            self._sender_cache.put(block.digest, senders)
         encoded = encoded_receipts(block, receipts, senders)
         if encoded is not None:
             return orjson.Fragment(encoded)
@@ -263,35 +291,35 @@ class BlockMethods:
     async def raw_block(self, raw: Any) -> str:
         """Return an RLP-encoded block. Params: [block]."""
         params = Params(raw, 1)
-        found = await self._chain.require_head(params.block(0))
-        return hex_data(found.block.encode())
+        block_head = await self._chain.require_block_and_receipts(params.block(0))
+        return hex_data(block_head.block.encode())
 
     async def raw_header(self, raw: Any) -> str:
         """Return an RLP-encoded block header. Params: [block]."""
         params = Params(raw, 1)
-        found = await self._chain.require_head(params.block(0))
-        return hex_data(found.block.header.encoded)
+        block_head = await self._chain.require_block_and_receipts(params.block(0))
+        return hex_data(block_head.block.header.encoded)
 
     async def raw_receipts(self, raw: Any) -> list[str]:
         """Return the list of a block's encoded receipts. Params: [block]."""
         params = Params(raw, 1)
-        found = await self._chain.require_head(params.block(0))
-        return [hex_data(receipt) for receipt in found.receipts]
+        block_head = await self._chain.require_block_and_receipts(params.block(0))
+        return [hex_data(receipt) for receipt in block_head.receipts]
 
     async def fee_history(self, raw: Any) -> dict[str, Any]:
         params = Params(raw, 3)
         count = min(params.quantity(0), MAX_FEE_HISTORY_BLOCKS)
-        newest = await self._newest(params.block(1, default=None))
-        percentiles = _percentiles(params.raw(2))
+        newest = await self._resolve_newest_block(params.block(1, default=None))
+        percentiles = _parse_percentiles(params.raw(2))
         last = newest.block.header.number
         first = max(0, last - count + 1) if count else last + 1
         first = max(first, min(self._chain.oldest, last))
-        is_short = count <= SHORT_FEE_HISTORY and last >= self._chain.head.number
+        is_short = count <= SHORT_FEE_HISTORY_BLOCKS and last >= self._chain.head.number
         read = self._chain.read if is_short else self._chain.read_history
-        below = await read(
+        earlier_blocks = await read(
             lambda: [self._chain.block(number) for number in range(first, last)]
         )
-        blocks = [block for block in below if block is not None]
+        blocks = [block for block in earlier_blocks if block is not None]
         if count:
             blocks.append(newest.block)
         fees = [block.header.base_fee_per_gas for block in blocks]
@@ -303,7 +331,9 @@ class BlockMethods:
                 for b in blocks
             ],
             "baseFeePerBlobGas": [hex(self._blob_base_fee(block)) for block in blocks],
-            "blobGasUsedRatio": [self._blob_ratio(block.header) for block in blocks],
+            "blobGasUsedRatio": [
+                self._blob_gas_ratio(block.header) for block in blocks
+            ],
         }
         if blocks:
             excess = self._chain.rules.excess_blob_gas_after(blocks[-1].header)
@@ -313,28 +343,31 @@ class BlockMethods:
             answer["baseFeePerGas"] = [hex(fee) for fee in fees]
         if percentiles is not None and blocks:
             tips = await self._chain.read_history(
-                lambda: [self._tips(block, newest, percentiles) for block in blocks]
+                lambda: [
+                    self._tip_percentiles(block, newest, percentiles)
+                    for block in blocks
+                ]
             )
             answer["reward"] = [[hex(tip) for tip in each] for each in tips]
         return answer
 
-    def _blob_ratio(self, header: Header) -> float:
+    def _blob_gas_ratio(self, header: Header) -> float:
         """Return the fraction of the block's blob gas limit that was used."""
         if not header.blob_gas_used:
             return 0.0
-        rules = BlobRules.of(fork_at(self._chain.forks, header.number))
+        rules = BlobRules.for_fork(fork_at(self._chain.forks, header.number))
         return header.blob_gas_used / (rules.most * GAS_PER_BLOB)
 
-    async def _newest(self, block_id: BlockId) -> BlockAndReceipts:
-        found = await self._chain.head_at(block_id)
-        if found is None and block_id.number is not None:
+    async def _resolve_newest_block(self, block_id: BlockId) -> BlockAndReceipts:
+        block_head = await self._chain.find_block(block_id)
+        if block_head is None and block_id.number is not None:
             head = self._chain.head.number
             raise server_error(
                 f"request beyond head block: requested {block_id.number}, head {head}"
             )
-        return found or await self._chain.require_head(block_id)
+        return block_head or await self._chain.require_block_and_receipts(block_id)
 
-    def _tips(
+    def _tip_percentiles(
         self, block: Block, newest: BlockAndReceipts, percentiles: list[float]
     ) -> list[int]:
         """Return the priority fee that the block's transactions paid at each
@@ -344,39 +377,41 @@ class BlockMethods:
         if not pairs:
             return [0] * len(percentiles)
         tips = []
-        at, passed = 0, pairs[0][1]
+        index, passed = 0, pairs[0][1]
         for percentile in percentiles:
             threshold = block.header.gas_used * percentile / 100
-            while passed < threshold and at < len(pairs) - 1:
-                at += 1
-                passed += pairs[at][1]
-            tips.append(pairs[at][0])
+            while passed < threshold and index < len(pairs) - 1:
+                index += 1
+                passed += pairs[index][1]
+            tips.append(pairs[index][0])
         return tips
 
     def _tips_paid(
         self, block: Block, newest: BlockAndReceipts
     ) -> list[tuple[int, int]]:
         """Return (tip, gas used) for each transaction, sorted by tip."""
-        pairs = self._paid.get(block.digest)
+        pairs = self._tip_cache.get(block.digest)
         if pairs is None:
             # `newest` is the last block of the requested range, with its receipts. Use
             # those receipts directly, because `newest` may be the pending block, which
             # cannot be looked up by number.
-            raws: Sequence[bytes] = newest.receipts
+            raw_receipts: Sequence[bytes] = newest.receipts
             if block is not newest.block:
-                made = self._chain.made(block.header.number)
-                raws = made.receipts if made else ()
-            used = gas_used_each([decode_receipt(raw) for raw in raws])
+                stored_block = self._chain.block_and_receipts(block.header.number)
+                raw_receipts = stored_block.receipts if stored_block else ()
+            used = gas_used_per_transaction(
+                [decode_receipt(raw) for raw in raw_receipts]
+            )
             base_fee = block.header.base_fee_per_gas
             pairs = sorted(
                 (decode_transaction(raw).effective_gas_price(base_fee) - base_fee, gas)
                 for raw, gas in zip(block.transactions, used, strict=True)
             )
-            self._paid.put(block.digest, pairs)
+            self._tip_cache.put(block.digest, pairs)
         return pairs
 
 
-def _percentiles(raw: Any) -> list[float] | None:
+def _parse_percentiles(raw: Any) -> list[float] | None:
     if raw is None:
         return None
     numbers = isinstance(raw, list) and all(

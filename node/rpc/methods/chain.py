@@ -8,30 +8,39 @@ from typing import Any
 
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT, read_validators
-from chandlery.node.chain.hardforks import HARDFORKS, BlobRules, ForkAt, Hardfork
-from chandlery.node.chain.proofs import prove_receipt, set_changes
+from chandlery.node.chain.hardforks import (
+    HARDFORKS,
+    BlobRules,
+    ForkActivation,
+    Hardfork,
+)
+from chandlery.node.chain.proofs import prove_receipt, validator_set_changes
 from chandlery.node.chain.validators import (
     CommitCertificate,
     Secp256k1Verifier,
     SigningDomain,
     ValidatorSet,
-    digest_of,
-    signers_of,
+    recover_signers,
+    validator_set_hash,
 )
 from chandlery.node.execution.executor import (
-    BEACON_ROOTS,
-    CONSOLIDATIONS,
-    HISTORY,
-    WITHDRAWALS,
+    BEACON_ROOTS_CONTRACT,
+    CONSOLIDATIONS_CONTRACT,
+    HISTORY_CONTRACT,
+    WITHDRAWALS_CONTRACT,
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_ADDRESS, Address
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import Methods
 from chandlery.node.rpc.errors import invalid_params, server_error
-from chandlery.node.rpc.formats import WAITING, hex_data, transaction_json
+from chandlery.node.rpc.formats import PENDING_POSITION, hex_data, transaction_json
 from chandlery.node.rpc.params import LATEST, BlockId, Params, parse_address, parse_slot
-from chandlery.node.rpc.signing import SUGGESTED_PRIORITY_FEE_WEI, fill, signing_payload
+from chandlery.node.rpc.signing import (
+    SUGGESTED_PRIORITY_FEE_WEI,
+    fill_transaction,
+    signing_payload,
+)
 
 MODULES = ("chandlery", "debug", "eth", "net", "qbft", "rpc", "trace", "txpool", "web3")
 
@@ -47,7 +56,7 @@ class ChainMethods:
     def __init__(self, chain: Chain) -> None:
         self._chain = chain
 
-    def table(self) -> Methods:
+    def method_table(self) -> Methods:
         """Return the handlers by method name."""
         return {
             "eth_chainId": self.chain_id,
@@ -112,13 +121,13 @@ class ChainMethods:
 
     async def gas_price(self, raw: Any) -> str:
         Params(raw, 0)
-        return hex(self._next_base_fee() + self._tip())
+        return hex(self._next_base_fee() + self._suggested_tip())
 
     async def max_priority_fee(self, raw: Any) -> str:
         Params(raw, 0)
-        return hex(self._tip())
+        return hex(self._suggested_tip())
 
-    def _tip(self) -> int:
+    def _suggested_tip(self) -> int:
         return 0 if self._chain.rules.zero_base_fee else SUGGESTED_PRIORITY_FEE_WEI
 
     def _next_base_fee(self) -> int:
@@ -143,12 +152,12 @@ class ChainMethods:
         """
         Params(raw, 0)
         head = self._chain.head
-        earliest = self._chain.height_of(BlockId(tag="earliest")) or 0
+        earliest = self._chain.resolve_height(BlockId(tag="earliest")) or 0
         oldest = max(earliest, self._chain.oldest)
-        kept = {"disabled": False, "oldestBlock": hex(oldest)}
+        retention = {"disabled": False, "oldestBlock": hex(oldest)}
         return {
             "head": {"number": hex(head.number), "hash": hex_data(head.digest)},
-            **dict.fromkeys(("blocks", "tx", "receipts", "logs"), kept),
+            **dict.fromkeys(("blocks", "tx", "receipts", "logs"), retention),
             "state": {"disabled": False},
             "stateproofs": {"disabled": False},
         }
@@ -196,7 +205,7 @@ class ChainMethods:
         block_id = Params(raw, 1).block(0)
 
         def find() -> bytes | None:
-            number = self._chain.height_of(block_id)
+            number = self._chain.resolve_height(block_id)
             found = self._chain.certificate(number) if number else None
             if number and found is None:
                 self._chain.check_not_pruned(number)
@@ -220,7 +229,7 @@ class ChainMethods:
     def _signers(self, certificate: CommitCertificate) -> list[Address]:
         genesis = self._chain.require_block(BlockId(tag="earliest")).digest
         domain = SigningDomain(self._chain.chain_id, genesis)
-        return signers_of(certificate, domain, Secp256k1Verifier())
+        return recover_signers(certificate, domain, Secp256k1Verifier())
 
     async def validators(self, raw: Any) -> list[str]:
         """Return the addresses of the validators that sign the block after the given
@@ -240,16 +249,16 @@ class ChainMethods:
             block_id = LATEST
 
         def find() -> tuple[int, tuple[Address, ...]]:
-            number = self._chain.height_of(block_id)
+            number = self._chain.resolve_height(block_id)
             # A pruned block is gone, but its validators are still known.
             if number is None or number >= self._chain.oldest:
                 number = self._chain.require_block(block_id).header.number
             return number, self._chain.validators(number)
 
-        number, found = await self._chain.read_history(find)
-        if not found:
+        number, certificate = await self._chain.read_history(find)
+        if not certificate:
             raise server_error(f"no validator set is known at block {number}")
-        return [hex_data(address) for address in found]
+        return [hex_data(address) for address in certificate]
 
     async def signer_metrics(self, raw: Any) -> list[dict[str, str]]:
         """Return each validator's proposed and missed blocks. Params: [from, to].
@@ -271,27 +280,31 @@ class ChainMethods:
             number=max(self._chain.oldest + 1, head - DEFAULT_SIGNER_BLOCKS)
         )
         ids = params.block(0, earliest), params.block(1)
-        heights = await self._chain.read(lambda: list(map(self._chain.height_of, ids)))
+        heights = await self._chain.read(
+            lambda: list(map(self._chain.resolve_height, ids))
+        )
         first, end = (head if height is None else height for height in heights)
         if first > end:
             raise invalid_params("the first block is after the last one")
         if end - first > MAX_SIGNER_BLOCKS:
             raise invalid_params(f"at most {MAX_SIGNER_BLOCKS} blocks per request")
-        return await self._chain.scan(lambda: self._count_turns(max(1, first), end))
+        return await self._chain.run_scan(
+            lambda: self._count_proposer_turns(max(1, first), end)
+        )
 
     def _header(self, number: int) -> Header:
         """Return a header, or raise the RpcError that says why it is missing."""
-        found = self._chain.stored_header(number)
-        return found or self._chain.require_block(BlockId(number=number)).header
+        header = self._chain.stored_header(number)
+        return header or self._chain.require_block(BlockId(number=number)).header
 
-    def _count_turns(self, first: int, end: int) -> list[dict[str, str]]:
+    def _count_proposer_turns(self, first: int, end: int) -> list[dict[str, str]]:
         chain, proposed, missed = self._chain, Counter[Address](), Counter[Address]()
         last = dict.fromkeys(chain.validators(max(0, end - 1)), 0)
         parent = self._header(first - 1)
         for number in range(first, end):
             header = self._header(number)
             if members := chain.validators(number - 1):
-                skipped = ValidatorSet(members).skipped(
+                skipped = ValidatorSet(members).skipped_proposers(
                     parent.coinbase, header.coinbase
                 )
                 missed.update(skipped)
@@ -381,14 +394,16 @@ class ChainMethods:
         blocks with `eth_getLogs` first.
         """
         digest = Params(raw, 1).hash(0)
-        found = await self._chain.read_history(lambda: self._chain.preimage(digest))
-        return None if found is None else hex_data(found)
+        stored_preimage = await self._chain.read_history(
+            lambda: self._chain.preimage(digest)
+        )
+        return None if stored_preimage is None else hex_data(stored_preimage)
 
 
 # Methods that fill in a transaction's missing fields and describe the chain's rules.
 
 MAX_STORAGE_VALUES = 1_024
-NO_BLOBS = {"baseFeeUpdateFraction": 5_007_716, "max": 0, "target": 0}
+NO_BLOB_SCHEDULE = {"baseFeeUpdateFraction": 5_007_716, "max": 0, "target": 0}
 """The `blobSchedule` that eth_config reports for a chain without blobs. The update
 fraction is that of the Prague hard fork (EIP-7691).
 """
@@ -411,15 +426,15 @@ PRECOMPILES = {
     "BLS12_MAP_FP_TO_G1": 16,
     "BLS12_MAP_FP2_TO_G2": 17,
 }
-P256 = {"P256VERIFY": 0x100}
-BEFORE_OSAKA = HARDFORKS[: Hardfork.OSAKA]
+P256_PRECOMPILE = {"P256VERIFY": 0x100}
+PRE_OSAKA_FORKS = HARDFORKS[: Hardfork.OSAKA]
 SYSTEM_CONTRACTS = {
-    "BEACON_ROOTS_ADDRESS": hex_data(BEACON_ROOTS),
-    "CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS": hex_data(CONSOLIDATIONS),
+    "BEACON_ROOTS_ADDRESS": hex_data(BEACON_ROOTS_CONTRACT),
+    "CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS": hex_data(CONSOLIDATIONS_CONTRACT),
     # This chain has no deposit contract.
     "DEPOSIT_CONTRACT_ADDRESS": hex_data(ZERO_ADDRESS),
-    "HISTORY_STORAGE_ADDRESS": hex_data(HISTORY),
-    "WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS": hex_data(WITHDRAWALS),
+    "HISTORY_STORAGE_ADDRESS": hex_data(HISTORY_CONTRACT),
+    "WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS": hex_data(WITHDRAWALS_CONTRACT),
 }
 
 
@@ -430,7 +445,7 @@ class FillingMethods:
         self._chain = chain
         self._gas_cap = gas_cap
 
-    def table(self) -> Methods:
+    def method_table(self) -> Methods:
         """Return the handlers by method name."""
         return {
             "eth_fillTransaction": self.fill_transaction,
@@ -442,11 +457,13 @@ class FillingMethods:
         """Fill in a transaction's missing fields, and return {raw, tx}, where `raw` is
         the payload to sign. Params: [transaction].
         """
-        call, tx = await fill(self._chain, Params(raw, 1).object(0), self._gas_cap)
+        call, tx = await fill_transaction(
+            self._chain, Params(raw, 1).object(0), self._gas_cap
+        )
         payload = signing_payload(tx)
-        whole = replace(tx, hash=keccak256(payload))
-        shown = transaction_json(whole, call.sender, WAITING, None)
-        return {"raw": hex_data(payload), "tx": shown}
+        hashed_tx = replace(tx, hash=keccak256(payload))
+        tx_json = transaction_json(hashed_tx, call.sender, PENDING_POSITION, None)
+        return {"raw": hex_data(payload), "tx": tx_json}
 
     async def config(self, raw: Any) -> dict[str, Any]:
         """Return the hard fork schedule as {current, next, last} (EIP-7910). Forks
@@ -458,25 +475,29 @@ class FillingMethods:
 
     def _config(self) -> dict[str, Any]:
         forks, height = self._chain.forks, self._chain.head.number
-        begun = sum(fork.height <= height for fork in forks)
-        has_later = begun < len(forks)
+        active_count = sum(fork.height <= height for fork in forks)
+        has_later = active_count < len(forks)
         return {
-            "current": self._described(forks[:begun]),
-            "next": self._described(forks[: begun + 1]) if has_later else None,
-            "last": self._described(forks) if has_later else None,
+            "current": self._fork_config_entry(forks[:active_count]),
+            "next": self._fork_config_entry(forks[: active_count + 1])
+            if has_later
+            else None,
+            "last": self._fork_config_entry(forks) if has_later else None,
         }
 
-    def _described(self, forks: Sequence[ForkAt]) -> dict[str, Any]:
+    def _fork_config_entry(self, forks: Sequence[ForkActivation]) -> dict[str, Any]:
         """Return the eth_config entry for the last of `forks`."""
         newest = forks[-1]
-        when: dict[str, Any] = {"activationTime": 0}
+        activation: dict[str, Any] = {"activationTime": 0}
         if newest.height:
             first = self._chain.block(newest.height)
-            when["activationTime"] = first.header.timestamp if first else None
-            when["activationBlock"] = hex(newest.height)
-        precompiles = PRECOMPILES | ({} if newest.fork in BEFORE_OSAKA else P256)
+            activation["activationTime"] = first.header.timestamp if first else None
+            activation["activationBlock"] = hex(newest.height)
+        precompiles = PRECOMPILES | (
+            {} if newest.fork in PRE_OSAKA_FORKS else P256_PRECOMPILE
+        )
         return {
-            **when,
+            **activation,
             "blobSchedule": self._blob_schedule(newest),
             "chainId": hex(self._chain.chain_id),
             "forkId": f"0x{self._fork_hash(forks):08x}",
@@ -486,38 +507,38 @@ class FillingMethods:
             "systemContracts": SYSTEM_CONTRACTS,
         }
 
-    def _blob_schedule(self, fork: ForkAt) -> dict[str, int]:
+    def _blob_schedule(self, fork: ForkActivation) -> dict[str, int]:
         if not self._chain.has_blobs:
-            return NO_BLOBS
-        target, most, fraction = BlobRules.of(Hardfork[fork.fork.upper()])
-        return {"baseFeeUpdateFraction": fraction, "max": most, "target": target}
+            return NO_BLOB_SCHEDULE
+        target, max_blobs, fraction = BlobRules.for_fork(Hardfork[fork.fork.upper()])
+        return {"baseFeeUpdateFraction": fraction, "max": max_blobs, "target": target}
 
-    def _fork_hash(self, forks: Sequence[ForkAt]) -> int:
+    def _fork_hash(self, forks: Sequence[ForkActivation]) -> int:
         """Return the EIP-2124 checksum of the genesis hash and the fork heights."""
         genesis = self._chain.block(0)
-        found = 0 if genesis is None else zlib.crc32(genesis.digest)
+        checksum = 0 if genesis is None else zlib.crc32(genesis.digest)
         for fork in forks[1:]:
-            found = zlib.crc32(fork.height.to_bytes(8, "big"), found)
-        return found
+            checksum = zlib.crc32(fork.height.to_bytes(8, "big"), checksum)
+        return checksum
 
     async def storage_values(self, raw: Any) -> dict[str, list[str]]:
         """Read many storage slots, and return {address: [value]}. Params: [{address:
         [slot]}, block].
         """
         params = Params(raw, 2)
-        wanted = params.object(0)
-        if not wanted:
+        slots_by_account = params.object(0)
+        if not slots_by_account:
             raise invalid_params("empty request")
-        if any(not isinstance(slots, list) for slots in wanted.values()):
+        if any(not isinstance(slots, list) for slots in slots_by_account.values()):
             raise invalid_params("invalid argument 0: a list of slots for each address")
-        if sum(len(slots) for slots in wanted.values()) > MAX_STORAGE_VALUES:
+        if sum(len(slots) for slots in slots_by_account.values()) > MAX_STORAGE_VALUES:
             raise invalid_params(f"at most {MAX_STORAGE_VALUES} slots")
         parsed = {
             at: (
                 parse_address(at, "address"),
                 [parse_slot(s, "storage key") for s in slots],
             )
-            for at, slots in wanted.items()
+            for at, slots in slots_by_account.items()
         }
         return await self._chain.read_state(
             params.block(1),
@@ -536,7 +557,7 @@ class ProofMethods:
     def __init__(self, chain: Chain) -> None:
         self._chain = chain
 
-    def table(self) -> Methods:
+    def method_table(self) -> Methods:
         """Return the handlers by method name."""
         return {"qbft_getReceiptProof": self.receipt_proof}
 
@@ -552,27 +573,27 @@ class ProofMethods:
         - `transactionIndex`: the transaction's position in the block.
         - `proof`: the Merkle proof of the receipt in the block's receipts trie.
         """
-        found = await self._chain.block_with(Params(raw, 1).hash(0))
-        if found is None:
+        located = await self._chain.block_containing(Params(raw, 1).hash(0))
+        if located is None:
             return None
-        made, position = found
-        nodes = await self._chain.blocking(
-            lambda: prove_receipt(made.receipts, position)
+        stored_block, position = located
+        nodes = await self._chain.run_blocking(
+            lambda: prove_receipt(stored_block.receipts, position)
         )
         return {
             **await self._chain.read_history(
-                lambda: self._finality(made.header.number)
+                lambda: self._finality_proof(stored_block.header.number)
             ),
             "transactionIndex": hex(position),
             "proof": [hex_data(node) for node in nodes],
         }
 
-    def _finality(self, number: int) -> dict[str, Any]:
-        heights = set_changes(self._digest_after, number)
-        changes = [self._change(height) for height in heights]
-        return {**self._certified(number), "changes": changes}
+    def _finality_proof(self, number: int) -> dict[str, Any]:
+        heights = validator_set_changes(self._validator_set_hash_after, number)
+        changes = [self._validator_set_change(height) for height in heights]
+        return {**self._certified_header(number), "changes": changes}
 
-    def _digest_after(self, number: int) -> bytes:
+    def _validator_set_hash_after(self, number: int) -> bytes:
         """Return the hash of the validator set that signs block `number + 1`.
 
         This hash normally equals the `extra_data` in the header of block `number`. The
@@ -580,16 +601,18 @@ class ProofMethods:
         keys.
         """
         members = self._chain.validators(number)
-        return digest_of(members) if members else self._header(number).extra_data
+        return (
+            validator_set_hash(members) if members else self._header(number).extra_data
+        )
 
-    def _change(self, number: int) -> dict[str, Any]:
+    def _validator_set_change(self, number: int) -> dict[str, Any]:
         members = self._chain.validators(number)
         if not members:
             raise server_error(f"the state after block {number} is pruned on this node")
-        found = [hex_data(member) for member in members]
-        return {**self._certified(number), "validators": found}
+        member_addresses = [hex_data(member) for member in members]
+        return {**self._certified_header(number), "validators": member_addresses}
 
-    def _certified(self, number: int) -> dict[str, str]:
+    def _certified_header(self, number: int) -> dict[str, str]:
         certificate = self._chain.certificate(number)
         if certificate is None:
             raise server_error(

@@ -17,13 +17,13 @@ from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.criteria import (
-    REVERSED_RANGE,
-    Criteria,
-    Watched,
+    REVERSED_RANGE_MESSAGE,
+    LogCriteria,
+    LogFilter,
     check_range_or_hash,
-    logs_of,
+    matching_logs,
     parse_criteria,
-    parse_watched,
+    parse_log_filter,
 )
 from chandlery.node.rpc.dispatch import Methods
 from chandlery.node.rpc.errors import (
@@ -32,8 +32,8 @@ from chandlery.node.rpc.errors import (
     invalid_params,
     server_error,
 )
-from chandlery.node.rpc.formats import admitted_json, hex_data
-from chandlery.node.rpc.methods.ranges import IndexesLogs, heights_to_search
+from chandlery.node.rpc.formats import hex_data, pending_notification_json
+from chandlery.node.rpc.methods.ranges import LogIndexedChain, heights_to_search
 from chandlery.node.rpc.params import BlockId, Params, parse_block_id, parse_hash
 
 MAX_FILTERS = 1_000
@@ -51,12 +51,12 @@ blocks per second.
 """
 MAX_ANSWER_BYTES = 100_000_000
 """Approximate memory limit for the logs of one response."""
-SCAN_TIME_S = 10.0
+SCAN_TIME_LIMIT_S = 10.0
 HASH_BYTES, ITEM_BYTES = 128, 2_000
 """Estimated memory of one item buffered in a filter. HASH_BYTES is for a hash.
 ITEM_BYTES is for a log or transaction, excluding its `data` or `input` field.
 """
-CRITERIA_FACTOR = 4
+CRITERIA_MEMORY_FACTOR = 4
 """A filter's memory use is estimated as this multiple of the size of its JSON request,
 because its addresses and topics are stored both as text and as bytes.
 """
@@ -65,7 +65,7 @@ because its addresses and topics are stored both as text and as bytes.
 @dataclass(slots=True)
 class _Filter:
     kind: str
-    watched: Watched | None
+    log_filter: LogFilter | None
     request: Mapping[str, Any]
     items: list[Any] = field(default_factory=list)
     items_bytes: int = 0
@@ -74,9 +74,9 @@ class _Filter:
     overflowed: bool = False
 
     @property
-    def own_bytes(self) -> int:
+    def base_size_bytes(self) -> int:
         """The estimated memory of the filter without its buffered items."""
-        return CRITERIA_FACTOR * len(orjson.dumps(self.request))
+        return CRITERIA_MEMORY_FACTOR * len(orjson.dumps(self.request))
 
 
 class LogMethods:
@@ -88,7 +88,7 @@ class LogMethods:
         self._max_results = max_results
         self._filters: dict[str, _Filter] = {}
         self._held_bytes = 0
-        self._stops = (
+        self._unsubscribers = (
             chain.heads.subscribe(self._on_head),
             chain.removed.subscribe(self._on_removed),
             chain.admitted.subscribe(self._on_pending),
@@ -96,10 +96,10 @@ class LogMethods:
 
     def stop(self) -> None:
         """Unsubscribe from the chain's events."""
-        for stop in self._stops:
+        for stop in self._unsubscribers:
             stop()
 
-    def table(self) -> Methods:
+    def method_table(self) -> Methods:
         """Return the handlers by method name."""
         return {
             "eth_getLogs": self.get_logs,
@@ -112,38 +112,46 @@ class LogMethods:
         }
 
     async def get_logs(self, raw: Any) -> list[dict[str, Any]]:
-        return await self._find(Params(raw, 1).object(0))
+        return await self._find_logs(Params(raw, 1).object(0))
 
-    async def _find(self, request: Mapping[str, Any]) -> list[dict[str, Any]]:
+    async def _find_logs(self, request: Mapping[str, Any]) -> list[dict[str, Any]]:
         criteria = parse_criteria(request)
         if request.get("fromBlock") == "pending" and request.get("toBlock") is None:
             request = {**request, "toBlock": "pending"}
         if request.get("toBlock") != "pending":
             head = self._chain.head.number
-            return await self._chain.scan(lambda: self._scan(request, head, criteria))
-        to_come = (await self._chain.pending()).head
-        head = to_come.block.header.number - 1
-        found = await self._chain.scan(lambda: self._scan(request, head, criteria))
-        return found + logs_of(to_come.block, to_come.receipts, criteria)
+            return await self._chain.run_scan(
+                lambda: self._scan(request, head, criteria)
+            )
+        pending_head = (await self._chain.pending()).head
+        head = pending_head.block.header.number - 1
+        matched_logs = await self._chain.run_scan(
+            lambda: self._scan(request, head, criteria)
+        )
+        return matched_logs + matching_logs(
+            pending_head.block, pending_head.receipts, criteria
+        )
 
-    def _range(self, request: Mapping[str, Any], head: int) -> tuple[int, int]:
+    def _block_range(self, request: Mapping[str, Any], head: int) -> tuple[int, int]:
         """Return the first and last block of the request's range. Raises RpcError."""
         if not check_range_or_hash(request):
             digest = parse_hash(request["blockHash"], "blockHash")
-            number = self._chain.number_of(digest)
+            number = self._chain.block_number_by_hash(digest)
             if number is None:
                 raise server_error("unknown block")
             return number, number
-        first = self._bound(request.get("fromBlock"), head)
-        last = self._bound(request.get("toBlock"), head)
+        first = self._resolve_range_bound(request.get("fromBlock"), head)
+        last = self._resolve_range_bound(request.get("toBlock"), head)
         self._chain.check_not_pruned(last)
         if first > last:
-            raise invalid_params(REVERSED_RANGE)
+            raise invalid_params(REVERSED_RANGE_MESSAGE)
         if last > head and request.get("toBlock") != "pending":
             raise invalid_params("block range extends beyond current head block")
         return first, min(last, head)
 
-    def _heights(self, criteria: Criteria, first: int, last: int) -> Iterable[int]:
+    def _candidate_heights(
+        self, criteria: LogCriteria, first: int, last: int
+    ) -> Iterable[int]:
         """Return the numbers of the blocks that may contain matching logs.
 
         Raise RpcError if the block range is too wide. Any width is allowed if the chain
@@ -151,7 +159,7 @@ class LogMethods:
         limit the number of blocks that it reads.
         """
         chain = self._chain
-        if isinstance(chain, IndexesLogs) and len(criteria):
+        if isinstance(chain, LogIndexedChain) and len(criteria):
             return chain.heights_with_logs(criteria, first, last)
         if last - first + 1 > self._max_blocks:
             raise RpcError(
@@ -159,11 +167,11 @@ class LogMethods:
                 f"block range is too wide: {last - first + 1} blocks, at most "
                 f"{self._max_blocks}; ask for smaller ranges",
             )
-        if isinstance(chain, IndexesLogs):
+        if isinstance(chain, LogIndexedChain):
             return chain.heights_with_logs(criteria, first, last)
         return heights_to_search(chain, first, last)
 
-    def _bound(self, value: Any, head: int) -> int:
+    def _resolve_range_bound(self, value: Any, head: int) -> int:
         if value is None:
             return head
         block_id: BlockId = parse_block_id(value, "block")
@@ -171,25 +179,27 @@ class LogMethods:
             return block_id.number
         if block_id.tag == "pending":
             return head + 1
-        found = self._chain.height_of(block_id)
-        if found is None:
+        height = self._chain.resolve_height(block_id)
+        if height is None:
             raise server_error("unknown block")
-        return max(found, self._chain.oldest) if block_id.tag == "earliest" else found
+        return max(height, self._chain.oldest) if block_id.tag == "earliest" else height
 
     def _scan(
-        self, request: Mapping[str, Any], head: int, criteria: Criteria
+        self, request: Mapping[str, Any], head: int, criteria: LogCriteria
     ) -> list[dict[str, Any]]:
-        first, last = self._range(request, head)
+        first, last = self._block_range(request, head)
         self._chain.check_not_pruned(first)
         answer: list[dict[str, Any]] = []
-        size, until = 0, time.monotonic() + SCAN_TIME_S
-        for count, number in enumerate(self._heights(criteria, first, last), 1):
+        size, until = 0, time.monotonic() + SCAN_TIME_LIMIT_S
+        for count, number in enumerate(
+            self._candidate_heights(criteria, first, last), 1
+        ):
             time.sleep(0)  # Release the GIL, so that the event loop's thread can run.
             if time.monotonic() > until:
                 raise RpcError(
                     LIMIT_EXCEEDED,
                     f"query timeout exceeded: {number - first} blocks of "
-                    f"{last - first + 1} took {SCAN_TIME_S:g} s; ask for smaller "
+                    f"{last - first + 1} took {SCAN_TIME_LIMIT_S:g} s; ask for smaller "
                     "ranges",
                 )
             if count > self._max_blocks:
@@ -199,12 +209,14 @@ class LogMethods:
                     "match; ask for smaller ranges",
                 )
             block = self._chain.block(number)
-            if block is None or not criteria.is_possible(block.header.logs_bloom):
+            if block is None or not criteria.may_match_bloom(block.header.logs_bloom):
                 continue
-            made = self._chain.made(number)
-            found = logs_of(block, made.receipts if made else (), criteria)
-            answer += found
-            size += sum(map(_size, found))
+            stored_block = self._chain.block_and_receipts(number)
+            matched_logs = matching_logs(
+                block, stored_block.receipts if stored_block else (), criteria
+            )
+            answer += matched_logs
+            size += sum(map(_estimated_size, matched_logs))
             if len(answer) > self._max_results or size > MAX_ANSWER_BYTES:
                 raise RpcError(
                     LIMIT_EXCEEDED,
@@ -220,7 +232,7 @@ class LogMethods:
 
     async def new_filter(self, raw: Any) -> str:
         request = Params(raw, 1).object(0)
-        watched = parse_watched(request, self._chain.head.number)
+        watched = parse_log_filter(request, self._chain.head.number)
         return self._add(_Filter("logs", watched, request))
 
     async def new_block_filter(self, raw: Any) -> str:
@@ -228,8 +240,8 @@ class LogMethods:
         return self._add(_Filter("blocks", None, {}))
 
     async def new_pending_filter(self, raw: Any) -> str:
-        is_whole = Params(raw, 1).flag(0)
-        return self._add(_Filter("whole" if is_whole else "pending", None, {}))
+        wants_full_txs = Params(raw, 1).flag(0)
+        return self._add(_Filter("whole" if wants_full_txs else "pending", None, {}))
 
     def _add(self, new: _Filter) -> str:
         if len(self._filters) >= MAX_FILTERS:
@@ -240,113 +252,131 @@ class LogMethods:
         new.polled_at, new.polled_s = self._chain.head.number, time.monotonic()
         name = "0x" + secrets.token_hex(16)
         self._filters[name] = new
-        self._held_bytes += new.own_bytes
-        self._make_room()
+        self._held_bytes += new.base_size_bytes
+        self._evict_filters()
         return name
 
-    def _forget(self, name: str) -> bool:
+    def _remove_filter(self, name: str) -> bool:
         """Remove a filter; return whether it existed."""
-        gone = self._filters.pop(name, None)
-        if gone is None:
+        removed = self._filters.pop(name, None)
+        if removed is None:
             return False
-        self._held_bytes -= gone.own_bytes + gone.items_bytes
+        self._held_bytes -= removed.base_size_bytes + removed.items_bytes
         return True
 
-    def _make_room(self) -> None:
+    def _evict_filters(self) -> None:
         while self._held_bytes > MAX_FILTERS_BYTES and len(self._filters) > 1:
-            self._forget(min(self._filters, key=lambda n: self._filters[n].polled_at))
+            self._remove_filter(
+                min(self._filters, key=lambda n: self._filters[n].polled_at)
+            )
 
     async def get_changes(self, raw: Any) -> list[Any]:
-        found = self._named(Params(raw, 1).required(0))
-        if found.overflowed:
+        installed_filter = self._require_filter(Params(raw, 1).required(0))
+        if installed_filter.overflowed:
             raise RpcError(
                 LIMIT_EXCEEDED,
                 "the filter overflowed: create a new one and poll it more often",
             )
-        found.polled_at, found.polled_s = self._chain.head.number, time.monotonic()
-        return self._take(found)
+        installed_filter.polled_at, installed_filter.polled_s = (
+            self._chain.head.number,
+            time.monotonic(),
+        )
+        return self._drain_items(installed_filter)
 
     async def get_filter_logs(self, raw: Any) -> list[dict[str, Any]]:
-        found = self._named(Params(raw, 1).required(0))
-        if found.watched is None:
+        installed_filter = self._require_filter(Params(raw, 1).required(0))
+        if installed_filter.log_filter is None:
             raise server_error("filter not found")
         head = self._chain.head.number
-        first, last = found.watched.within(head)
+        first, last = installed_filter.log_filter.block_range(head)
         if first > last:  # The filter's range contains no existing block.
             return []
-        return await self._find(
-            {**found.request, "toBlock": None} if last == head else found.request
+        return await self._find_logs(
+            {**installed_filter.request, "toBlock": None}
+            if last == head
+            else installed_filter.request
         )
 
     async def uninstall(self, raw: Any) -> bool:
-        return self._forget(str(Params(raw, 1).required(0)))
+        return self._remove_filter(str(Params(raw, 1).required(0)))
 
-    def _named(self, name: Any) -> _Filter:
-        found = self._filters.get(name) if isinstance(name, str) else None
-        if found is None:
+    def _require_filter(self, name: Any) -> _Filter:
+        installed_filter = self._filters.get(name) if isinstance(name, str) else None
+        if installed_filter is None:
             raise server_error("filter not found")
-        return found
+        return installed_filter
 
     def _on_head(self, head: BlockAndReceipts) -> None:
         if not self._filters:
             return
         number, digest = head.block.header.number, hex_data(head.block.digest)
-        long_ago = time.monotonic() - FILTER_LIFETIME_S
-        for name, known in list(self._filters.items()):
-            is_old = number - known.polled_at > FILTER_LIFETIME_BLOCKS
-            if is_old and known.polled_s < long_ago:
-                self._forget(name)
-            elif known.kind == "blocks":
-                self._keep(known, [digest])
-            elif known.watched is not None:
-                self._keep(known, known.watched.logs_of(head.block, head.receipts))
-        self._make_room()
+        expiry_cutoff = time.monotonic() - FILTER_LIFETIME_S
+        for name, installed_filter in list(self._filters.items()):
+            is_old = number - installed_filter.polled_at > FILTER_LIFETIME_BLOCKS
+            if is_old and installed_filter.polled_s < expiry_cutoff:
+                self._remove_filter(name)
+            elif installed_filter.kind == "blocks":
+                self._buffer_items(installed_filter, [digest])
+            elif installed_filter.log_filter is not None:
+                self._buffer_items(
+                    installed_filter,
+                    installed_filter.log_filter.matching_logs(
+                        head.block, head.receipts
+                    ),
+                )
+        self._evict_filters()
 
-    def _on_removed(self, gone: Sequence[BlockAndReceipts]) -> None:
+    def _on_removed(self, removed_blocks: Sequence[BlockAndReceipts]) -> None:
         """Handle a chain rollback: report the logs of the removed blocks to each log
         filter with `removed: true`. The logs keep their original order, as in geth.
         """
-        for known in self._filters.values():
-            if known.watched is None:
+        for installed_filter in self._filters.values():
+            if installed_filter.log_filter is None:
                 continue
-            for head in gone:
-                logs = known.watched.logs_of(head.block, head.receipts, True)
-                self._keep(known, logs)
-        self._make_room()
+            for head in removed_blocks:
+                logs = installed_filter.log_filter.matching_logs(
+                    head.block, head.receipts, True
+                )
+                self._buffer_items(installed_filter, logs)
+        self._evict_filters()
 
     def _on_pending(self, hashes: tuple[Hash32, ...]) -> None:
-        for known in self._filters.values():
-            if known.kind == "pending":
-                self._keep(known, [hex_data(h) for h in hashes])
-            elif known.kind == "whole":
-                found = (admitted_json(self._chain, at) for at in hashes)
-                self._keep(known, [item for item in found if item is not None])
-        self._make_room()
+        for installed_filter in self._filters.values():
+            if installed_filter.kind == "pending":
+                self._buffer_items(installed_filter, [hex_data(h) for h in hashes])
+            elif installed_filter.kind == "whole":
+                tx_objects = (
+                    pending_notification_json(self._chain, at) for at in hashes
+                )
+                self._buffer_items(
+                    installed_filter, [item for item in tx_objects if item is not None]
+                )
+        self._evict_filters()
 
-    def _keep(self, known: _Filter, items: list[Any]) -> None:
-        if known.overflowed or not items:
+    def _buffer_items(self, installed_filter: _Filter, items: list[Any]) -> None:
+        if installed_filter.overflowed or not items:
             return
-        size = sum(map(_size, items))
-        is_full = len(known.items) + len(items) > MAX_FILTER_ITEMS
-        if is_full or known.items_bytes + size > MAX_FILTERS_BYTES:
-            self._take(known)
-            known.overflowed = True
+        size = sum(map(_estimated_size, items))
+        is_full = len(installed_filter.items) + len(items) > MAX_FILTER_ITEMS
+        if is_full or installed_filter.items_bytes + size > MAX_FILTERS_BYTES:
+            self._drain_items(installed_filter)
+            installed_filter.overflowed = True
             return
-        known.items += items
-        known.items_bytes += size
+        installed_filter.items += items
+        installed_filter.items_bytes += size
         self._held_bytes += size
 
-    def _take(self, known: _Filter) -> list[Any]:
+    def _drain_items(self, installed_filter: _Filter) -> list[Any]:
         """Return the items that a filter has buffered since its last poll, and clear
         them.
         """
-        items, known.items = known.items, []
-        self._held_bytes -= known.items_bytes
-        known.items_bytes = 0
+        items, installed_filter.items = installed_filter.items, []
+        self._held_bytes -= installed_filter.items_bytes
+        installed_filter.items_bytes = 0
         return items
 
 
-def _size(item: Any) -> int:
+def _estimated_size(item: Any) -> int:
     """Estimate the memory that a hash, log or transaction takes."""
     if isinstance(item, str):
         return HASH_BYTES

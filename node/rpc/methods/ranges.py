@@ -3,11 +3,11 @@
 from collections.abc import Iterator, Sequence
 from typing import Protocol, runtime_checkable
 
-from chandlery.node.rpc.criteria import Criteria
+from chandlery.node.rpc.criteria import LogCriteria
 
 
 @runtime_checkable
-class KnowsEmptyBlocks(Protocol):
+class SparseChain(Protocol):
     """A chain that can list which blocks have transactions, so that a search can skip
     millions of empty blocks.
     """
@@ -16,11 +16,11 @@ class KnowsEmptyBlocks(Protocol):
 
 
 @runtime_checkable
-class IndexesLogs(Protocol):
+class LogIndexedChain(Protocol):
     """A chain with a log index."""
 
     def heights_with_logs(
-        self, criteria: Criteria, first: int, last: int
+        self, criteria: LogCriteria, first: int, last: int
     ) -> Iterator[int]:
         """Yield the heights that may have a matching log, in ascending order."""
         ...
@@ -29,6 +29,6 @@ class IndexesLogs(Protocol):
 def heights_to_search(chain: object, first: int, last: int) -> Sequence[int]:
     """Return the heights from `first` to `last`, skipping blocks known to be empty."""
     heights = range(first, last + 1)
-    if isinstance(chain, KnowsEmptyBlocks):
+    if isinstance(chain, SparseChain):
         return chain.heights_with_transactions(heights)
     return heights

@@ -20,9 +20,11 @@ MAX_HASHES = 200
 subscription, as in geth.
 """
 
-Encoded: TypeAlias = dict[Hash32, tuple[int, orjson.Fragment]]
+EncodedReceipts: TypeAlias = dict[Hash32, tuple[int, orjson.Fragment]]
 """Each transaction's index in the block and its encoded receipt, keyed by hash."""
-_NEWEST: WeakKeyDictionary[Chain, tuple[Hash32, Encoded]] = WeakKeyDictionary()
+_LATEST_RECEIPTS_CACHE: WeakKeyDictionary[Chain, tuple[Hash32, EncodedReceipts]] = (
+    WeakKeyDictionary()
+)
 """The receipts of each chain's newest block, encoded once for all subscribers."""
 
 
@@ -40,22 +42,22 @@ def matching_receipts(
     chain: Chain, head: BlockAndReceipts, wanted: frozenset[Hash32]
 ) -> list[orjson.Fragment]:
     """Return a block's receipts that match a subscription, in block order."""
-    digest, receipts = _NEWEST.get(chain, (None, {}))
+    digest, receipts = _LATEST_RECEIPTS_CACHE.get(chain, (None, {}))
     if digest != head.block.digest:
-        receipts = _encoded(chain, head)
-        _NEWEST[chain] = head.block.digest, receipts
-    found = (
+        receipts = _encode_receipts(chain, head)
+        _LATEST_RECEIPTS_CACHE[chain] = head.block.digest, receipts
+    selected = (
         [receipts[at] for at in wanted if at in receipts]
         if wanted
         else receipts.values()
     )
-    return [receipt for _, receipt in sorted(found, key=itemgetter(0))]
+    return [receipt for _, receipt in sorted(selected, key=itemgetter(0))]
 
 
-def _encoded(chain: Chain, head: BlockAndReceipts) -> Encoded:
+def _encode_receipts(chain: Chain, head: BlockAndReceipts) -> EncodedReceipts:
     block, header = head.block, head.header
     blob_fee = chain.blob_base_fee(header.excess_blob_gas, header.number)
-    senders = chain.senders(block.transactions)
+    senders = chain.recover_senders(block.transactions)
     receipts = receipts_json(block, head.receipts, senders, blob_fee)
     fragments = (orjson.Fragment(orjson.dumps(receipt)) for receipt in receipts)
     return dict(zip(block.transaction_hashes(), enumerate(fragments), strict=True))

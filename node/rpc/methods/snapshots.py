@@ -10,7 +10,7 @@ import secrets
 from base64 import b64encode
 from typing import Any
 
-from chandlery.node.execution.chunks import CHUNK_LEAVES, START, Exportable
+from chandlery.node.execution.chunks import CHUNK_LEAVES, START_CURSOR, Exportable
 from chandlery.node.execution.executor import ExecutorFailed
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import Methods
@@ -24,7 +24,7 @@ from chandlery.node.rpc.formats import hex_data
 from chandlery.node.rpc.params import Params, parse_data
 
 MAX_EXPORTS = 4
-IDLE_S = 60.0
+EXPORT_IDLE_TIMEOUT_S = 60.0
 """A state export is cancelled after this many seconds without a request, because it
 keeps the exported state in memory.
 """
@@ -37,7 +37,7 @@ class SnapshotMethods:
         self._chain = chain
         self._exports: dict[str, tuple[Exportable, asyncio.TimerHandle]] = {}
 
-    def table(self) -> Methods:
+    def method_table(self) -> Methods:
         """Return the handlers by method name."""
         return {
             "admin_beginStateExport": self.begin,
@@ -57,7 +57,7 @@ class SnapshotMethods:
         if not isinstance(view, Exportable):
             raise server_error("this chain cannot export its state")
         name = "0x" + secrets.token_hex(16)
-        self._keep(name, view)
+        self._keep_export_alive(name, view)
         return {"id": name, "number": hex(head.number), "hash": hex_data(head.digest)}
 
     async def read(self, raw: Any) -> dict[str, Any]:
@@ -67,30 +67,36 @@ class SnapshotMethods:
         """
         params = Params(raw, 2)
         name, cursor = str(params.required(0)), parse_data(params.required(1), "cursor")
-        if len(cursor) != len(START):
-            raise invalid_params(f"invalid argument 1: a cursor has {len(START)} bytes")
+        if len(cursor) != len(START_CURSOR):
+            raise invalid_params(
+                f"invalid argument 1: a cursor has {len(START_CURSOR)} bytes"
+            )
         if name not in self._exports:
             raise server_error("the export has ended; take the snapshot again")
         view, _ = self._exports[name]
-        self._keep(name, view)
+        self._keep_export_alive(name, view)
         try:
-            chunk = await self._chain.scan(lambda: view.export(cursor, CHUNK_LEAVES))
+            chunk = await self._chain.run_scan(
+                lambda: view.export(cursor, CHUNK_LEAVES)
+            )
         except ExecutorFailed as error:
-            self._end(name)
+            self._end_export(name)
             raise server_error(str(error)) from error
         if chunk.next is None:
-            self._end(name)
+            self._end_export(name)
         return {
             "accounts": b64encode(chunk.accounts).decode(),
             "codes": [b64encode(code).decode() for code in chunk.codes],
             "next": chunk.next and hex_data(chunk.next),
         }
 
-    def _keep(self, name: str, view: Exportable) -> None:
-        self._end(name)
-        timer = asyncio.get_running_loop().call_later(IDLE_S, self._end, name)
+    def _keep_export_alive(self, name: str, view: Exportable) -> None:
+        self._end_export(name)
+        timer = asyncio.get_running_loop().call_later(
+            EXPORT_IDLE_TIMEOUT_S, self._end_export, name
+        )
         self._exports[name] = view, timer
 
-    def _end(self, name: str) -> None:
-        if found := self._exports.pop(name, None):
-            found[1].cancel()
+    def _end_export(self, name: str) -> None:
+        if export := self._exports.pop(name, None):
+            export[1].cancel()

@@ -18,12 +18,12 @@ from chandlery.node.rpc.call_arguments import (
     CallLimits,
     PreparedCall,
     parse_call,
-    prepare,
+    prepare_call,
     raise_on_failure,
 )
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import (
-    BATCH_TIME_S,
+    BATCH_TIME_LIMIT_S,
     MAX_BATCH_BYTES,
     BulkHandler,
     Methods,
@@ -42,21 +42,21 @@ T = TypeVar("T")
 
 RECENT_BLOCKS = 128
 MAX_PROOF_SLOTS = 1_024
-TURN_S = 0.005
+TIME_SLICE_S = 0.005
 """The eth_call requests of a batch run on a worker thread in time slices of this many
 seconds. Other work can use the thread between slices.
 """
-BRIEF_GAS = 300_000
+INLINE_CALL_GAS = 300_000
 """Gas limit for an eth_call that runs directly on the event loop.
 
 A typical call within this limit is faster than a hand-off to a worker thread. In the
 worst case, the call takes as long as executing a small block.
 """
-PLAIN = frozenset({"from", "to", "data", "input"})
+SIMPLE_CALL_FIELDS = frozenset({"from", "to", "data", "input"})
 """The fields that the transaction object of a simple eth_call may have. Only simple
 calls may run directly on the event loop. Web pages read contracts with such calls.
 """
-KNOWN_CALLS = 128
+CALL_CACHE_SIZE = 128
 
 
 class StateMethods:
@@ -68,7 +68,7 @@ class StateMethods:
         self._chain = chain
         self._limits = CallLimits(gas_cap, timeout_ms)
 
-    def table(self) -> Methods:
+    def method_table(self) -> Methods:
         """Return the handlers by method name."""
         return {
             "eth_getBalance": self.get_balance,
@@ -83,7 +83,7 @@ class StateMethods:
             "eth_createAccessList": self.create_access_list,
         }
 
-    def bulk(self) -> Mapping[str, BulkHandler]:
+    def bulk_handlers(self) -> Mapping[str, BulkHandler]:
         """Return the handlers that serve many requests of a batch together, by method
         name.
         """
@@ -143,9 +143,9 @@ class StateMethods:
                 "storageRoot": hex_data(root),
             }
 
-        return await self._with_trie(header.number, read)
+        return await self._read_trie(header.number, read)
 
-    def _with_trie(self, number: int, work: Callable[[], T]) -> Awaitable[T]:
+    def _read_trie(self, number: int, work: Callable[[], T]) -> Awaitable[T]:
         """Run the function `work` off the event loop. `work` reads the state trie of
         block `number`.
 
@@ -153,7 +153,9 @@ class StateMethods:
         therefore queued with the expensive queries, such as log scans.
         """
         is_recent = self._chain.head.number - number < RECENT_BLOCKS
-        return self._chain.blocking(work) if is_recent else self._chain.scan(work)
+        return (
+            self._chain.run_blocking(work) if is_recent else self._chain.run_scan(work)
+        )
 
     async def get_account_info(self, raw: Any) -> dict[str, str]:
         """Return {balance, nonce, code}. Params: [address, block]."""
@@ -181,7 +183,7 @@ class StateMethods:
                 "a proof needs a block that is final, not the pending one: name "
                 '"latest"'
             )
-        proof = await self._with_trie(header.number, lambda: view.proof(account, slots))
+        proof = await self._read_trie(header.number, lambda: view.proof(account, slots))
         return {
             "address": hex_data(account),
             "accountProof": [hex_data(node) for node in proof.account_proof],
@@ -202,21 +204,23 @@ class StateMethods:
         }
 
     async def call(self, raw: Any) -> str:
-        asked = await self._asked(raw)
-        return await self._chain.blocking(lambda: _output(asked))
+        prepared_call = await self._prepare_from_params(raw)
+        return await self._chain.run_blocking(lambda: _run_call(prepared_call))
 
-    def call_at_once(self, params: bytes) -> bytes | None:
+    def call_inline(self, params: bytes) -> bytes | None:
         """Try to run a cheap eth_call on the latest state without a worker thread.
 
         The parameters and the result are encoded JSON. Return None if the request needs
         the regular eth_call handler. The state must be stored locally.
         """
-        call = _plain_call(params, min(BRIEF_GAS, self._limits.gas))
+        call = _parse_simple_call(params, min(INLINE_CALL_GAS, self._limits.gas))
         if call is None:
             return None
         head = self._chain.head
         view = self._chain.view(head.digest)
-        output = view.output_at_once(call, head) if isinstance(view, BaseView) else None
+        output = (
+            view.try_inline_call(call, head) if isinstance(view, BaseView) else None
+        )
         return None if output is None else b'"0x%b"' % hexlify(output)
 
     async def call_many(self, raws: list[Any]) -> list[Any]:
@@ -228,47 +232,49 @@ class StateMethods:
         calls: list[PreparedCall] = []
         for raw in raws:
             try:
-                calls.append(await self._asked(raw))
+                calls.append(await self._prepare_from_params(raw))
                 answers.append(None)
             except RpcError as error:
                 answers.append(error)
-        outputs = iter(await self._outputs(calls))
+        outputs = iter(await self._run_calls(calls))
         return [next(outputs) if answer is None else answer for answer in answers]
 
-    async def _outputs(self, calls: Sequence[PreparedCall]) -> list[str | RpcError]:
+    async def _run_calls(self, calls: Sequence[PreparedCall]) -> list[str | RpcError]:
         """Run the calls on a worker thread, a few at a time, and return their outputs.
         Once the batch's time or size limit is exceeded, the remaining calls get errors.
         """
-        found: list[str | RpcError] = []
-        until, size = time.monotonic() + BATCH_TIME_S, 0
-        while len(found) < len(calls):
-            left = len(calls) - len(found)
+        outputs: list[str | RpcError] = []
+        until, size = time.monotonic() + BATCH_TIME_LIMIT_S, 0
+        while len(outputs) < len(calls):
+            left = len(calls) - len(outputs)
             if time.monotonic() > until:
-                found += [RpcError(BATCH_TIMED_OUT, "request timed out")] * left
+                outputs += [RpcError(BATCH_TIMED_OUT, "request timed out")] * left
             elif size > MAX_BATCH_BYTES:
-                found += [RpcError(BATCH_TOO_LARGE, "response too large")] * left
+                outputs += [RpcError(BATCH_TOO_LARGE, "response too large")] * left
             else:
-                some = await self._some_outputs(calls[len(found) :])
-                size += sum(len(output) for output in some if isinstance(output, str))
-                found += some
-        return found
+                batch_outputs = await self._run_call_slice(calls[len(outputs) :])
+                size += sum(
+                    len(output) for output in batch_outputs if isinstance(output, str)
+                )
+                outputs += batch_outputs
+        return outputs
 
-    async def _some_outputs(
+    async def _run_call_slice(
         self, calls: Sequence[PreparedCall]
     ) -> list[str | RpcError]:
-        """Run calls from the start of the list on a worker thread for about TURN_S
-        seconds. Return the outputs of the calls that ran.
+        """Run calls from the start of the list on a worker thread for about
+        TIME_SLICE_S seconds. Return the outputs of the calls that ran.
         """
         try:
-            return await self._chain.blocking(partial(_outputs_of, calls))
+            return await self._chain.run_blocking(partial(_run_calls_for_slice, calls))
         # One error has failed the whole group of calls. For example, a forked chain
         # could not reach its remote node. Retry with only the first call.
         except RpcError as error:
-            return [error] if len(calls) == 1 else await self._some_outputs(calls[:1])
+            return [error] if len(calls) == 1 else await self._run_call_slice(calls[:1])
 
-    async def _asked(self, raw: Any) -> PreparedCall:
+    async def _prepare_from_params(self, raw: Any) -> PreparedCall:
         params = Params(raw, 4)
-        return await self._prepare(params, params.block(1))
+        return await self._prepare_call(params, params.block(1))
 
     async def estimate_gas(self, raw: Any) -> str:
         """Return the gas that a transaction needs. If no block is given, the estimate
@@ -277,27 +283,29 @@ class StateMethods:
         """
         params = Params(raw, 4)
         block_id = None if params.raw(1) is None else params.block(1)
-        asked = await self._prepare(params, block_id)
-        result = await self._chain.blocking(
-            lambda: asked.view.estimate_gas(*asked.arguments)
+        prepared_call = await self._prepare_call(params, block_id)
+        result = await self._chain.run_blocking(
+            lambda: prepared_call.view.estimate_gas(*prepared_call.arguments)
         )
         if isinstance(result, CallResult):
             raise_on_failure(result)
             raise server_error("gas required exceeds allowance")
         return hex(result)
 
-    async def _prepare(self, params: Params, block_id: BlockId | None) -> PreparedCall:
+    async def _prepare_call(
+        self, params: Params, block_id: BlockId | None
+    ) -> PreparedCall:
         """Prepare a call from [call, block, state overrides, block overrides]."""
         overrides = params.object(2, optional=True), params.object(3, optional=True)
-        return await prepare(
+        return await prepare_call(
             self._chain, self._limits, params.object(0), block_id, overrides
         )
 
     async def create_access_list(self, raw: Any) -> dict[str, Any]:
         params = Params(raw, 3)
-        asked = await self._prepare(params, params.block(1))
-        result, touched = await self._chain.blocking(
-            lambda: asked.view.access_list(*asked.arguments)
+        prepared_call = await self._prepare_call(params, params.block(1))
+        result, touched = await self._chain.run_blocking(
+            lambda: prepared_call.view.access_list(*prepared_call.arguments)
         )
         answer: dict[str, Any] = {
             "accessList": [
@@ -315,35 +323,40 @@ class StateMethods:
         return answer
 
 
-@lru_cache(KNOWN_CALLS)
-def _plain_call(params: bytes, gas: int) -> Call | None:
+@lru_cache(CALL_CACHE_SIZE)
+def _parse_simple_call(params: bytes, gas: int) -> Call | None:
     """Parse the encoded parameters of a simple eth_call: one for the latest block, with
-    only the fields in PLAIN and no overrides. Return None for any other call.
+    only the fields in SIMPLE_CALL_FIELDS and no overrides. Return None for any other
+    call.
     """
     match orjson.loads(params):
-        case [dict(asked)] | [dict(asked), "latest"] if asked.keys() <= PLAIN:
+        case [dict(call_object)] | [dict(call_object), "latest"] if (
+            call_object.keys() <= SIMPLE_CALL_FIELDS
+        ):
             with suppress(RpcError):
-                return parse_call(asked, gas)
+                return parse_call(call_object, gas)
     return None
 
 
-def _outputs_of(calls: Sequence[PreparedCall]) -> list[str | RpcError]:
-    """Run calls in order until TURN_S seconds have passed, and return their outputs."""
-    found: list[str | RpcError] = []
-    until = time.monotonic() + TURN_S
-    for asked in calls:
+def _run_calls_for_slice(calls: Sequence[PreparedCall]) -> list[str | RpcError]:
+    """Run calls in order until TIME_SLICE_S seconds have passed, and return their
+    outputs.
+    """
+    outputs: list[str | RpcError] = []
+    until = time.monotonic() + TIME_SLICE_S
+    for prepared_call in calls:
         try:
-            found.append(_output(asked))
+            outputs.append(_run_call(prepared_call))
         except RpcError as error:
-            found.append(error)
+            outputs.append(error)
         if time.monotonic() > until:
             break
-    return found
+    return outputs
 
 
-def _output(asked: PreparedCall) -> str:
+def _run_call(prepared_call: PreparedCall) -> str:
     """Run a call and return its output as hex. Raises RpcError if it fails."""
-    result = asked.view.call(*asked.arguments)
+    result = prepared_call.view.call(*prepared_call.arguments)
     raise_on_failure(result)
     return hex_data(result.output)
 
@@ -352,5 +365,5 @@ def _proof_key(key: Any) -> Any:
     """Format a storage key for eth_getProof as geth does. A key that was given as 32
     full bytes is returned unchanged. A shorter key is returned as a hex quantity.
     """
-    is_word = isinstance(key, str) and len(key) == 66
-    return key if is_word else hex(parse_slot(key, "storage key"))
+    is_full_word = isinstance(key, str) and len(key) == 66
+    return key if is_full_word else hex(parse_slot(key, "storage key"))

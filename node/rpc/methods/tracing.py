@@ -38,7 +38,7 @@ from chandlery.node.rpc.call_arguments import (
     PRECOMPILES,
     CallLimits,
     PreparedCall,
-    prepare,
+    prepare_call,
 )
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import Methods
@@ -58,7 +58,7 @@ from chandlery.node.rpc.params import (
     parse_quantity,
 )
 
-Touched = Mapping[str, Any]
+TouchedAccounts = Mapping[str, Any]
 """The output of `TouchTracer`, in the form {"accounts": {address: {"before", "after",
 "slots"}}}. It holds the old and new state of each account that a transaction accessed.
 """
@@ -66,40 +66,46 @@ Touched = Mapping[str, Any]
 PRESTATE_OPTIONS = ("diffMode", "disableCode", "disableStorage", "includeEmpty")
 
 
-def prestate_of(touched: Touched, options: Mapping[str, Any]) -> dict[str, Any]:
+def prestate_trace(
+    touched: TouchedAccounts, options: Mapping[str, Any]
+) -> dict[str, Any]:
     """Return the output of geth's prestateTracer. `touched` holds the old and new state
     of each account that the transaction accessed.
     """
     accounts = {at: touched["accounts"][at] for at in sorted(touched["accounts"])}
     if options.get("diffMode"):
-        return _difference(accounts, options)
+        return _prestate_diff(accounts, options)
     return {
-        at: _before(entry, options)
+        at: _account_before(entry, options)
         for at, entry in accounts.items()
-        if options.get("includeEmpty") or not is_empty(entry["before"])
+        if options.get("includeEmpty") or not is_empty_account(entry["before"])
     }
 
 
-def _difference(accounts: Touched, options: Mapping[str, Any]) -> dict[str, Any]:
+def _prestate_diff(
+    accounts: TouchedAccounts, options: Mapping[str, Any]
+) -> dict[str, Any]:
     pre, post = {}, {}
-    for at, entry in accounts.items():
+    for address, entry in accounts.items():
         is_gone = entry["after"] is None
         if not is_gone:
-            after = _after(entry, options)
+            after = _account_after(entry, options)
             if after is None:
                 continue
-            post[at] = after
-        if not is_empty(entry["before"]):
-            kept = {
+            post[address] = after
+        if not is_empty_account(entry["before"]):
+            changed_slots = {
                 slot: (old, new)
                 for slot, (old, new) in entry["slots"].items()
                 if is_gone or (old != new and int(old, 16))
             }
-            pre[at] = _before({**entry, "slots": kept}, options)
+            pre[address] = _account_before({**entry, "slots": changed_slots}, options)
     return {"pre": pre, "post": post}
 
 
-def _before(entry: Touched, options: Mapping[str, Any]) -> dict[str, Any]:
+def _account_before(
+    entry: TouchedAccounts, options: Mapping[str, Any]
+) -> dict[str, Any]:
     before = entry["before"]
     answer: dict[str, Any] = {"balance": before["balance"]}
     if int(before["nonce"], 16):
@@ -113,7 +119,9 @@ def _before(entry: Touched, options: Mapping[str, Any]) -> dict[str, Any]:
     return answer
 
 
-def _after(entry: Touched, options: Mapping[str, Any]) -> dict[str, Any] | None:
+def _account_after(
+    entry: TouchedAccounts, options: Mapping[str, Any]
+) -> dict[str, Any] | None:
     """Return the new values of the account fields that a transaction changed, or None
     if it changed none. Storage slots that were set to zero are omitted.
     """
@@ -129,9 +137,9 @@ def _after(entry: Touched, options: Mapping[str, Any]) -> dict[str, Any] | None:
             answer["code"] = after["code"]
     slots = {} if options.get("disableStorage") else entry["slots"]
     changed = {slot: pair for slot, pair in slots.items() if pair[0] != pair[1]}
-    shown = _storage({"slots": changed}, 1)
-    if shown:
-        answer["storage"] = shown
+    storage_after = _storage({"slots": changed}, 1)
+    if storage_after:
+        answer["storage"] = storage_after
     return answer if answer or changed else None
 
 
@@ -139,32 +147,32 @@ def _code_hash(account: Mapping[str, str]) -> str:
     return "0x" + keccak256(bytes.fromhex(account["code"][2:])).hex()
 
 
-def _storage(entry: Touched, at: int) -> dict[str, str]:
+def _storage(entry: TouchedAccounts, side: int) -> dict[str, str]:
     """Return an account's accessed storage slots and their values, sorted by slot.
 
     With `at=0`, the values are those before the transaction. With `at=1`, they are
     those after it, and zero values are omitted.
     """
-    words = {
-        f"0x{int(slot, 16):064x}": int(pair[at], 16)
+    slot_values = {
+        f"0x{int(slot, 16):064x}": int(pair[side], 16)
         for slot, pair in entry["slots"].items()
     }
     return {
-        slot: f"0x{words[slot]:064x}"
-        for slot in sorted(words)
-        if at == 0 or words[slot]
+        slot: f"0x{slot_values[slot]:064x}"
+        for slot in sorted(slot_values)
+        if side == 0 or slot_values[slot]
     }
 
 
-def is_empty(account: Mapping[str, str]) -> bool:
+def is_empty_account(account: Mapping[str, str]) -> bool:
     """Return whether an account is empty as defined by EIP-161."""
     no_balance = not int(account["balance"], 16) and not int(account["nonce"], 16)
     return no_balance and account["code"] == "0x"
 
 
-REVERTED = "execution reverted"
-WORDS = {
-    REVERTED: "Reverted",
+REVERTED_MESSAGE = "execution reverted"
+PARITY_ERROR_MESSAGES = {
+    REVERTED_MESSAGE: "Reverted",
     "out of gas: write protection": "Mutable Call In Static Context",
     "out of gas": "Out of gas",
     "gas uint64 overflow": "Out of gas",
@@ -179,44 +187,44 @@ WORDS = {
 """Maps the start of a geth error message to Parity's message for the same error. Errors
 that are not listed keep geth's message.
 """
-REPLAYED = ("trace", "stateDiff")
+REPLAY_TRACE_TYPES = ("trace", "stateDiff")
 """The trace types that `trace_replay*` supports."""
-SAME = "="
-HIDDEN = frozenset(hex_data(at) for at in PRECOMPILES)
-HIDDEN_SINCE_OSAKA = HIDDEN | {hex_data(P256VERIFY)}
+UNCHANGED = "="
+HIDDEN_PRECOMPILES = frozenset(hex_data(at) for at in PRECOMPILES)
+HIDDEN_PRECOMPILES_OSAKA = HIDDEN_PRECOMPILES | {hex_data(P256VERIFY)}
 
 
-def flat_rows(
+def flatten_call_tree(
     root: Mapping[str, Any], parity_words: bool, fork: Hardfork = Hardfork.PRAGUE
 ) -> list[dict[str, Any]]:
     """Flatten a tree of calls into Parity's trace format: a list with one entry per
     call, in which each caller precedes its callees.
     """
-    hidden = HIDDEN_SINCE_OSAKA if fork >= Hardfork.OSAKA else HIDDEN
-    rows = list(_rows(root, [], hidden))
+    hidden = HIDDEN_PRECOMPILES_OSAKA if fork >= Hardfork.OSAKA else HIDDEN_PRECOMPILES
+    rows = list(_flatten_calls(root, [], hidden))
     if parity_words:
         for row in rows:
             if "error" in row:
-                row["error"] = _parity_words(row["error"])
+                row["error"] = _parity_error_message(row["error"])
     return rows
 
 
-def placed(
+def with_block_position(
     rows: list[dict[str, Any]], block: Block, position: int
 ) -> list[dict[str, Any]]:
     """Add the block hash, block number, transaction hash and transaction index to each
     entry of a Parity-format trace. The numbers are JSON numbers, not hex strings.
     """
-    place = {
+    position_fields = {
         "blockHash": hex_data(block.digest),
         "blockNumber": block.header.number,
         "transactionHash": hex_data(block.transaction_hashes()[position]),
         "transactionPosition": position,
     }
-    return [{**row, **place} for row in rows]
+    return [{**row, **position_fields} for row in rows]
 
 
-def replayed(
+def replay_result(
     rows: list[dict[str, Any]], touched: Mapping[str, Any], kinds: Collection[str]
 ) -> dict[str, Any]:
     """Return the `trace_replay*` result for one transaction. Trace types that were not
@@ -236,13 +244,13 @@ def state_diff(accounts: Mapping[str, Any]) -> dict[str, Any]:
     unchanged (=), added (+), removed (-) or changed (*).
     """
     diffs = {at: _account_diff(accounts[at]) for at in sorted(accounts)}
-    return {at: diff for at, diff in diffs.items() if _is_change(diff)}
+    return {at: diff for at, diff in diffs.items() if _has_changes(diff)}
 
 
 def _account_diff(entry: Mapping[str, Any]) -> dict[str, Any]:
     before, after = entry["before"], entry["after"]
     fields = ("balance", "code", "nonce")
-    is_born = is_empty(before)
+    is_created = is_empty_account(before)
     slots = {
         f"0x{int(slot, 16):064x}": tuple(f"0x{int(word, 16):064x}" for word in words)
         for slot, words in entry["slots"].items()
@@ -251,43 +259,45 @@ def _account_diff(entry: Mapping[str, Any]) -> dict[str, Any]:
     if after is None:
         diff = {name: {"-": before[name]} for name in fields}
         storage = {slot: {"-": old} for slot, (old, _) in slots.items()}
-    elif is_born and not is_empty(after):
+    elif is_created and not is_empty_account(after):
         diff = {name: {"+": after[name]} for name in fields}
         storage = {slot: {"+": new} for slot, (_, new) in slots.items()}
     else:
-        diff = {name: _change(before[name], after[name]) for name in fields}
-        storage = {slot: _change(old, new) for slot, (old, new) in slots.items()}
+        diff = {name: _field_diff(before[name], after[name]) for name in fields}
+        storage = {slot: _field_diff(old, new) for slot, (old, new) in slots.items()}
     return {**diff, "storage": dict(sorted(storage.items()))}
 
 
-def _change(old: str, new: str) -> Any:
-    return SAME if old == new else {"*": {"from": old, "to": new}}
+def _field_diff(old: str, new: str) -> Any:
+    return UNCHANGED if old == new else {"*": {"from": old, "to": new}}
 
 
-def _is_change(diff: Mapping[str, Any]) -> bool:
-    return any(value not in (SAME, {}) for value in diff.values())
+def _has_changes(diff: Mapping[str, Any]) -> bool:
+    return any(value not in (UNCHANGED, {}) for value in diff.values())
 
 
-def _rows(
+def _flatten_calls(
     node: Mapping[str, Any], address: list[int], hidden: Collection[str]
 ) -> Iterator[dict[str, Any]]:
-    calls = [call for call in node.get("calls", ()) if not _is_in(hidden, call)]
-    row = {**_action(node), "subtraces": len(calls), "traceAddress": address}
+    calls = [
+        call for call in node.get("calls", ()) if not _is_hidden_call(hidden, call)
+    ]
+    row = {**_parity_action(node), "subtraces": len(calls), "traceAddress": address}
     error = node.get("error")
     if error:
         row["error"] = error
-        if error != REVERTED:
+        if error != REVERTED_MESSAGE:
             row.pop("result", None)
     yield row
-    for at, call in enumerate(calls):
-        yield from _rows(call, [*address, at], hidden)
+    for index, call in enumerate(calls):
+        yield from _flatten_calls(call, [*address, index], hidden)
 
 
-def _is_in(hidden: Collection[str], call: Mapping[str, Any]) -> bool:
+def _is_hidden_call(hidden: Collection[str], call: Mapping[str, Any]) -> bool:
     return call["type"] in ("CALL", "STATICCALL") and call.get("to") in hidden
 
 
-def _action(node: Mapping[str, Any]) -> dict[str, Any]:
+def _parity_action(node: Mapping[str, Any]) -> dict[str, Any]:
     kind, value = node["type"].lower(), node.get("value") or "0x0"
     if kind == "selfdestruct":
         action = {
@@ -307,12 +317,16 @@ def _action(node: Mapping[str, Any]) -> dict[str, Any]:
     return {"type": "call", "action": action, "result": {**result, "output": output}}
 
 
-def _parity_words(error: str) -> str:
-    known = (words for start, words in WORDS.items() if error.startswith(start))
-    return next(known, error)
+def _parity_error_message(error: str) -> str:
+    parity_messages = (
+        words
+        for start, words in PARITY_ERROR_MESSAGES.items()
+        if error.startswith(start)
+    )
+    return next(parity_messages, error)
 
 
-NOT_OPTIONS = (
+GENERAL_CONFIG_KEYS = (
     "tracer",
     "tracerConfig",
     "timeout",
@@ -325,16 +339,16 @@ NOT_OPTIONS = (
 to the default tracer, which logs each opcode.
 """
 MAX_FILTERED_BLOCKS = 10_000
-MAX_FILTERED_ROWS = 50_000
-FILTER_TIME_S = 10.0
+MAX_FILTERED_TRACES = 50_000
+FILTER_TIME_LIMIT_S = 10.0
 """Limits on the blocks searched, the traces returned and the duration of one
 trace_filter request.
 """
 PRESTATE_TRACER = "prestateTracer"
 FLAT_TRACER = "flatCallTracer"
-CALL_TREE = TracerConfig("callTracer")
-TOUCHED = TracerConfig(TOUCH_TRACER)
-PARITY = TracerConfig(FLAT_TRACER, {"convertParityErrors": True})
+CALL_TRACER_CONFIG = TracerConfig("callTracer")
+TOUCH_TRACER_CONFIG = TracerConfig(TOUCH_TRACER)
+PARITY_TRACER_CONFIG = TracerConfig(FLAT_TRACER, {"convertParityErrors": True})
 
 
 class TracingMethods:
@@ -351,7 +365,7 @@ class TracingMethods:
         self._fork = fork
         self._limits = CallLimits(gas_cap, timeout_ms)
 
-    def table(self) -> Methods:
+    def method_table(self) -> Methods:
         """Return the handlers by method name."""
         return {
             "debug_traceTransaction": self.trace_transaction,
@@ -371,38 +385,38 @@ class TracingMethods:
         tracerConfig}].
         """
         params = Params(raw, 2)
-        wanted = params.hash(0)
+        tx_hash = params.hash(0)
         tracer = parse_tracer(params.object(1, optional=True))
-        block, position = await self._block_with(wanted)
+        block, position = await self._block_containing(tx_hash)
         [trace] = await self._trace(block, tracer, position)
         return trace
 
-    async def _block_with(self, transaction: Hash32) -> tuple[Block, int]:
-        found = await self._chain.block_with(transaction)
-        if found is None:
+    async def _block_containing(self, transaction: Hash32) -> tuple[Block, int]:
+        located = await self._chain.block_containing(transaction)
+        if located is None:
             raise server_error("transaction not found")
-        return found[0].block, found[1]
+        return located[0].block, located[1]
 
     async def rows_of_transaction(self, raw: Any) -> list[dict[str, Any]]:
         """Return a transaction's call traces in Parity's format, or an empty list if it
         is not in a block. Params: [hash].
         """
-        found = await self._chain.block_with(Params(raw, 1).hash(0))
-        if found is None:
+        located = await self._chain.block_containing(Params(raw, 1).hash(0))
+        if located is None:
             return []
-        block, position = found[0].block, found[1]
-        [(rows, _)] = await self._parity_rows(block, position)
-        return placed(rows, block, position)
+        block, position = located[0].block, located[1]
+        [(rows, _)] = await self._parity_traces(block, position)
+        return with_block_position(rows, block, position)
 
     async def rows_of_block(self, raw: Any) -> list[dict[str, Any]]:
         """Return the call traces of all transactions in a block. Params: [block]."""
-        found = await self._chain.head_at(Params(raw, 1).block(0, default=None))
-        if found is None or not found.block.transactions:
+        block_head = await self._chain.find_block(Params(raw, 1).block(0, default=None))
+        if block_head is None or not block_head.block.transactions:
             return []
         return [
             row
-            for at, (rows, _) in enumerate(await self._parity_rows(found.block))
-            for row in placed(rows, found.block, at)
+            for at, (rows, _) in enumerate(await self._parity_traces(block_head.block))
+            for row in with_block_position(rows, block_head.block, at)
         ]
 
     async def one_row(self, raw: Any) -> dict[str, Any] | None:
@@ -413,43 +427,43 @@ class TracingMethods:
         path = params.required(1)
         if not isinstance(path, list):
             raise invalid_params("invalid argument 1: expected a list of indices")
-        wanted = [parse_quantity(index, "index") for index in path]
+        trace_address = [parse_quantity(index, "index") for index in path]
         rows = await self.rows_of_transaction([params.required(0)])
-        return next((row for row in rows if row["traceAddress"] == wanted), None)
+        return next((row for row in rows if row["traceAddress"] == trace_address), None)
 
     async def filter_rows(self, raw: Any) -> list[dict[str, Any]]:
         """Return the call traces that match a filter. Params: [{fromBlock, toBlock,
         fromAddress, toAddress, mode, after, count}].
         """
         request = Params(raw, 1).object(0)
-        is_wanted, page = _row_filter(request), page_of(request)
-        first = await self._bound(request.get("fromBlock"), "earliest")
-        last = await self._bound(request.get("toBlock"), "latest")
+        is_wanted, page = _trace_predicate(request), page_slice(request)
+        first = await self._resolve_range_bound(request.get("fromBlock"), "earliest")
+        last = await self._resolve_range_bound(request.get("toBlock"), "latest")
         if first > last:
             raise invalid_params("invalid block range: fromBlock is above toBlock")
         heights = heights_to_search(
             self._chain, first, min(last, self._chain.head.number)
         )
         if len(heights) > MAX_FILTERED_BLOCKS:
-            raise _too_much(f"more than {MAX_FILTERED_BLOCKS} blocks")
-        found: list[dict[str, Any]] = []
-        until = time.monotonic() + FILTER_TIME_S
+            raise _limit_error(f"more than {MAX_FILTERED_BLOCKS} blocks")
+        matched_rows: list[dict[str, Any]] = []
+        until = time.monotonic() + FILTER_TIME_LIMIT_S
         for height in heights:
-            if page.stop is not None and len(found) >= page.stop:
+            if page.stop is not None and len(matched_rows) >= page.stop:
                 break
             if time.monotonic() > until:
-                raise _too_much(f"more than {FILTER_TIME_S:g} s")
+                raise _limit_error(f"more than {FILTER_TIME_LIMIT_S:g} s")
             # Let other tasks run. Reading an empty block does not suspend this task, so
             # a long run of empty blocks would block the event loop.
             await asyncio.sleep(0)
-            found += filter(is_wanted, await self.rows_of_block([hex(height)]))
-            if len(found) > MAX_FILTERED_ROWS:
-                raise _too_much(f"more than {MAX_FILTERED_ROWS} traces")
-        return found[page]
+            matched_rows += filter(is_wanted, await self.rows_of_block([hex(height)]))
+            if len(matched_rows) > MAX_FILTERED_TRACES:
+                raise _limit_error(f"more than {MAX_FILTERED_TRACES} traces")
+        return matched_rows[page]
 
-    async def _bound(self, value: Any, default: str) -> int:
+    async def _resolve_range_bound(self, value: Any, default: str) -> int:
         block_id = parse_block_id(default if value is None else value, "block")
-        height = await self._chain.read(lambda: self._chain.height_of(block_id))
+        height = await self._chain.read(lambda: self._chain.resolve_height(block_id))
         if height is None and block_id.digest is not None:
             raise server_error("unknown block")
         if height is None:  # The block does not exist yet.
@@ -461,32 +475,35 @@ class TracingMethods:
         both. Params: [hash, ["trace", "stateDiff"]].
         """
         params = Params(raw, 2)
-        kinds = _kinds_of_replay(params.required(1))
-        block, position = await self._block_with(params.hash(0))
-        [(rows, touched)] = await self._parity_rows(block, position)
-        return replayed(rows, touched, kinds)
+        kinds = _parse_replay_types(params.required(1))
+        block, position = await self._block_containing(params.hash(0))
+        [(rows, touched)] = await self._parity_traces(block, position)
+        return replay_result(rows, touched, kinds)
 
     async def replay_block(self, raw: Any) -> list[dict[str, Any]]:
         """Re-execute a block, and return the call traces, the state changes or both for
         each transaction. Params: [block, ["trace", "stateDiff"]].
         """
         params = Params(raw, 2)
-        kinds = _kinds_of_replay(params.required(1))
+        kinds = _parse_replay_types(params.required(1))
         block_id = params.block(0, default=None)
-        found = await self._chain.head_at(block_id)
-        if found is None:
-            raise server_error(f"block {_shown(block_id)} not found")
-        if not found.block.transactions:
+        block_head = await self._chain.find_block(block_id)
+        if block_head is None:
+            raise server_error(f"block {_format_block_id(block_id)} not found")
+        if not block_head.block.transactions:
             return []
-        hashes = found.block.transaction_hashes()
-        answers = await self._parity_rows(found.block)
+        hashes = block_head.block.transaction_hashes()
+        answers = await self._parity_traces(block_head.block)
         return [
-            {**replayed(rows, touched, kinds), "transactionHash": hex_data(tx_hash)}
+            {
+                **replay_result(rows, touched, kinds),
+                "transactionHash": hex_data(tx_hash),
+            }
             for tx_hash, (rows, touched) in zip(hashes, answers, strict=True)
         ]
 
-    async def _parity_rows(
-        self, block: Block, only: int | None = None
+    async def _parity_traces(
+        self, block: Block, only_index: int | None = None
     ) -> list[tuple[list[dict[str, Any]], Mapping[str, Any]]]:
         """Return a pair for each transaction: its trace in Parity's format, and the
         accounts that it accessed.
@@ -494,15 +511,21 @@ class TracingMethods:
         Unlike in geth's format, the gas of the top-level call excludes the
         transaction's intrinsic gas.
         """
-        trees = await self._trace(block, CALL_TREE, only)
-        traces: list[Any] = await self._converted(PARITY, trees, block.header.number)
-        touched = await self._trace(block, TOUCHED, only)
-        for at, (rows, gas) in enumerate(zip(traces, touched, strict=True), only or 0):
-            own = intrinsic_gas(decode_transaction(block.transactions[at]), self._fork)
+        trees = await self._trace(block, CALL_TRACER_CONFIG, only_index)
+        traces: list[Any] = await self._convert_traces(
+            PARITY_TRACER_CONFIG, trees, block.header.number
+        )
+        touched = await self._trace(block, TOUCH_TRACER_CONFIG, only_index)
+        for index, (rows, gas) in enumerate(
+            zip(traces, touched, strict=True), only_index or 0
+        ):
+            intrinsic = intrinsic_gas(
+                decode_transaction(block.transactions[index]), self._fork
+            )
             first = rows[0]
-            first["action"]["gas"] = hex(int(first["action"]["gas"], 16) - own)
+            first["action"]["gas"] = hex(int(first["action"]["gas"], 16) - intrinsic)
             if first.get("result"):
-                first["result"]["gasUsed"] = hex(int(gas["gas"], 16) - own)
+                first["result"]["gasUsed"] = hex(int(gas["gas"], 16) - intrinsic)
         return list(zip(traces, touched, strict=True))
 
     async def trace_by_number(self, raw: Any) -> list[dict[str, Any]]:
@@ -523,10 +546,10 @@ class TracingMethods:
         self, params: Params, block_id: BlockId
     ) -> list[dict[str, Any]]:
         tracer = parse_tracer(params.object(1, optional=True))
-        found = await self._chain.head_at(block_id)
-        if found is None:
-            raise server_error(f"block {_shown(block_id)} not found")
-        block = found.block
+        block_head = await self._chain.find_block(block_id)
+        if block_head is None:
+            raise server_error(f"block {_format_block_id(block_id)} not found")
+        block = block_head.block
         if block.header.parent_hash == ZERO_HASH:
             raise server_error("genesis is not traceable")
         hashes = block.transaction_hashes()
@@ -538,26 +561,29 @@ class TracingMethods:
         ]
 
     async def _trace(
-        self, block: Block, tracer: TracerConfig, only: int | None = None
+        self, block: Block, tracer: TracerConfig, only_index: int | None = None
     ) -> list[Any]:
-        """Trace the transactions of a block. If an index is passed as `only`, trace
-        just that transaction.
+        """Trace the transactions of a block. If an index is passed as `only_index`,
+        trace just that transaction.
         """
         parent = BlockId(digest=block.header.parent_hash)
         _, view = await self._chain.state_at(parent)
         encoded = block.encode()
         try:
-            answers = await self._chain.scan(
-                lambda: view.trace_block(encoded, asked_of_executor(tracer), only)
+            answers = await self._chain.run_scan(
+                lambda: view.trace_block(encoded, executor_tracer(tracer), only_index)
             )
         except (BlockInvalid, UnknownState) as error:
             raise server_error(f"the block cannot be run again: {error}") from None
         except ValueError as error:
             raise server_error(str(error)) from None
-        shown = await self._converted(tracer, answers, block.header.number)
+        converted = await self._convert_traces(tracer, answers, block.header.number)
         if tracer.name != FLAT_TRACER:
-            return shown
-        return [placed(rows, block, at) for at, rows in enumerate(shown, only or 0)]
+            return converted
+        return [
+            with_block_position(rows, block, at)
+            for at, rows in enumerate(converted, only_index or 0)
+        ]
 
     async def trace_call(self, raw: Any) -> Any:
         """Run a call and return its trace. Params: [call, block, {tracer, tracerConfig,
@@ -568,38 +594,46 @@ class TracingMethods:
         options = params.object(2, optional=True)
         tracer = parse_tracer(options)
         overrides = (
-            _object(options, "stateOverrides"),
-            _object(options, "blockOverrides"),
+            _optional_object(options, "stateOverrides"),
+            _optional_object(options, "blockOverrides"),
         )
         block_id, position = params.block(1), None
         if options.get("txIndex") is not None:
-            position = await self._position(block_id, options["txIndex"])
+            position = await self._resolve_tx_index(block_id, options["txIndex"])
             block_id = BlockId(digest=position[0].digest)
-        asked = await prepare(
+        prepared_call = await prepare_call(
             self._chain, self._limits, params.object(0), block_id, overrides
         )
         if position is not None:
             parent = BlockId(digest=position[0].header.parent_hash)
-            asked = asked._replace(view=(await self._chain.state_at(parent))[1])
+            prepared_call = prepared_call._replace(
+                view=(await self._chain.state_at(parent))[1]
+            )
         try:
-            answer = await self._chain.scan(
-                lambda: _traced_call(asked, asked_of_executor(tracer), position)
+            answer = await self._chain.run_scan(
+                lambda: _trace_prepared_call(
+                    prepared_call, executor_tracer(tracer), position
+                )
             )
         except (BlockInvalid, UnknownState) as error:
             raise server_error(f"the block cannot be run again: {error}") from None
         except ValueError as error:
             raise server_error(str(error)) from None
-        return (await self._converted(tracer, [answer], asked.env.number))[0]
+        return (await self._convert_traces(tracer, [answer], prepared_call.env.number))[
+            0
+        ]
 
-    async def _position(self, block_id: BlockId, tx_index: Any) -> tuple[Block, int]:
+    async def _resolve_tx_index(
+        self, block_id: BlockId, tx_index: Any
+    ) -> tuple[Block, int]:
         """Return the block and the index that `txIndex` refers to. Raises RpcError."""
         index = parse_quantity(tx_index, "txIndex")
         if block_id.tag == "pending":
             raise server_error("txIndex is not supported for the pending block")
-        found = await self._chain.head_at(block_id)
-        if found is None:
-            raise server_error(f"block {_shown(block_id)} not found")
-        block = found.block
+        block_head = await self._chain.find_block(block_id)
+        if block_head is None:
+            raise server_error(f"block {_format_block_id(block_id)} not found")
+        block = block_head.block
         if block.header.parent_hash == ZERO_HASH:
             raise server_error("no transaction in genesis")
         # As in geth, the index 0 is also valid in an empty block.
@@ -610,7 +644,7 @@ class TracingMethods:
             )
         return block, index
 
-    async def _converted(
+    async def _convert_traces(
         self, tracer: TracerConfig, answers: Sequence[Any], height: int
     ) -> list[Any]:
         """Convert the executor's traces into the requested tracer's format. The fork at
@@ -621,24 +655,26 @@ class TracingMethods:
             forks = await self._chain.read(lambda: self._chain.forks)
             fork = fork_at(forks, height)
         return await self._chain.read_history(
-            lambda: [answer_of(tracer, answer, fork) for answer in answers]
+            lambda: [convert_trace(tracer, answer, fork) for answer in answers]
         )
 
 
-def _traced_call(
-    asked: PreparedCall, tracer: TracerConfig, position: tuple[Block, int] | None
+def _trace_prepared_call(
+    prepared_call: PreparedCall,
+    tracer: TracerConfig,
+    position: tuple[Block, int] | None,
 ) -> Any:
     """Trace a call. If it runs at a `position` inside a block, its view must be that of
     the parent block.
     """
     if position is None:
-        return asked.view.trace_call(*asked.arguments, tracer)
-    scratch = state_before(asked.view, *position, asked.env)
-    scratch.edit(asked.overrides)
-    return trace_call(scratch, asked.call, tracer)
+        return prepared_call.view.trace_call(*prepared_call.arguments, tracer)
+    scratch = state_before(prepared_call.view, *position, prepared_call.env)
+    scratch.edit(prepared_call.overrides)
+    return trace_call(scratch, prepared_call.call, tracer)
 
 
-def page_of(request: Mapping[str, Any]) -> slice:
+def page_slice(request: Mapping[str, Any]) -> slice:
     """Return the slice that trace_filter's `after` and `count` select."""
     after = parse_quantity(request.get("after") or 0, "after")
     count = request.get("count")
@@ -647,7 +683,7 @@ def page_of(request: Mapping[str, Any]) -> slice:
     )
 
 
-def _row_filter(request: Mapping[str, Any]) -> Callable[[Mapping[str, Any]], bool]:
+def _trace_predicate(request: Mapping[str, Any]) -> Callable[[Mapping[str, Any]], bool]:
     """Return a predicate that selects traces by the `fromAddress` and `toAddress` lists
     of a trace_filter request.
 
@@ -658,7 +694,7 @@ def _row_filter(request: Mapping[str, Any]) -> Callable[[Mapping[str, Any]], boo
     mode = request.get("mode") or "union"
     if mode not in ("union", "intersection"):
         raise invalid_params('invalid mode: expected "union" or "intersection"')
-    lists = [_addresses(request, name) for name in ("fromAddress", "toAddress")]
+    lists = [_parse_addresses(request, name) for name in ("fromAddress", "toAddress")]
 
     def is_wanted(row: Mapping[str, Any]) -> bool:
         action, result = row["action"], row.get("result") or {}
@@ -671,18 +707,18 @@ def _row_filter(request: Mapping[str, Any]) -> Callable[[Mapping[str, Any]], boo
     return is_wanted
 
 
-def _addresses(request: Mapping[str, Any], name: str) -> set[str]:
-    given = request.get(name) or []
-    if not isinstance(given, list):
+def _parse_addresses(request: Mapping[str, Any], name: str) -> set[str]:
+    value = request.get(name) or []
+    if not isinstance(value, list):
         raise invalid_params(f"invalid {name}: expected a list of addresses")
-    return {hex_data(parse_address(at, name)) for at in given}
+    return {hex_data(parse_address(at, name)) for at in value}
 
 
-def _too_much(what: str) -> RpcError:
-    return RpcError(LIMIT_EXCEEDED, f"the query takes {what}; ask for smaller ranges")
+def _limit_error(label: str) -> RpcError:
+    return RpcError(LIMIT_EXCEEDED, f"the query takes {label}; ask for smaller ranges")
 
 
-def asked_of_executor(tracer: TracerConfig) -> TracerConfig:
+def executor_tracer(tracer: TracerConfig) -> TracerConfig:
     """Return the tracer that the executor must run to serve a client's request for
     `tracer`.
 
@@ -690,19 +726,19 @@ def asked_of_executor(tracer: TracerConfig) -> TracerConfig:
     computed from the output of other tracers.
     """
     if tracer.name == FLAT_TRACER:
-        return CALL_TREE
+        return CALL_TRACER_CONFIG
     return TracerConfig(TOUCH_TRACER) if tracer.name == PRESTATE_TRACER else tracer
 
 
-def answer_of(
+def convert_trace(
     tracer: TracerConfig, answer: Any, fork: Hardfork = Hardfork.PRAGUE
 ) -> Any:
     """Convert the executor's trace into the requested tracer's format."""
     if tracer.name == PRESTATE_TRACER:
-        return prestate_of(answer, tracer.options)
+        return prestate_trace(answer, tracer.options)
     if tracer.name == FLAT_TRACER:
-        parity_words = tracer.options.get("convertParityErrors") is True
-        return flat_rows(answer, parity_words, fork)
+        use_parity_errors = tracer.options.get("convertParityErrors") is True
+        return flatten_call_tree(answer, use_parity_errors, fork)
     return answer
 
 
@@ -714,46 +750,48 @@ def parse_tracer(options: Mapping[str, Any]) -> TracerConfig:
     if name == PRESTATE_TRACER:
         return TracerConfig(name, _prestate_options(options))
     if name:
-        return TracerConfig(name, _object(options, "tracerConfig"))
-    plain = {key: value for key, value in options.items() if key not in NOT_OPTIONS}
-    for key, value in plain.items():
+        return TracerConfig(name, _optional_object(options, "tracerConfig"))
+    tracer_options = {
+        key: value for key, value in options.items() if key not in GENERAL_CONFIG_KEYS
+    }
+    for key, value in tracer_options.items():
         if key == "limit":
             if not isinstance(value, int) or value < 0:
                 raise invalid_params("invalid limit: expected a number of steps")
         elif not isinstance(value, bool):
             raise invalid_params(f"invalid {key}: expected a boolean")
-    return TracerConfig("", plain)
+    return TracerConfig("", tracer_options)
 
 
-def _kinds_of_replay(kinds: Any) -> Collection[str]:
+def _parse_replay_types(kinds: Any) -> Collection[str]:
     """Validate and return the trace types of a replay request. Raises RpcError."""
     if not isinstance(kinds, list) or not all(isinstance(k, str) for k in kinds):
         raise invalid_params('invalid trace types: expected a list such as ["trace"]')
     for kind in kinds:
-        if kind not in REPLAYED:
-            offered = " and ".join(REPLAYED)
+        if kind not in REPLAY_TRACE_TYPES:
+            offered = " and ".join(REPLAY_TRACE_TYPES)
             raise invalid_params(f"{kind[:40]} is not offered; {offered} are")
     return kinds
 
 
-def _shown(block_id: BlockId) -> str:
+def _format_block_id(block_id: BlockId) -> str:
     return hex_data(block_id.digest) if block_id.digest else f"#{block_id.number}"
 
 
 def _prestate_options(options: Mapping[str, Any]) -> Mapping[str, Any]:
-    chosen = _object(options, "tracerConfig")
+    tracer_config = _optional_object(options, "tracerConfig")
     for name in PRESTATE_OPTIONS:
-        if not isinstance(chosen.get(name, False), bool):
+        if not isinstance(tracer_config.get(name, False), bool):
             raise invalid_params(f"invalid {name}: expected a boolean")
-    if chosen.get("diffMode") and chosen.get("includeEmpty"):
+    if tracer_config.get("diffMode") and tracer_config.get("includeEmpty"):
         raise invalid_params("cannot use diffMode with includeEmpty")
-    return chosen
+    return tracer_config
 
 
-def _object(options: Mapping[str, Any], name: str) -> Mapping[str, Any]:
-    found = options.get(name)
-    if found is None:
+def _optional_object(options: Mapping[str, Any], name: str) -> Mapping[str, Any]:
+    value = options.get(name)
+    if value is None:
         return {}
-    if not isinstance(found, dict):
+    if not isinstance(value, dict):
         raise invalid_params(f"invalid {name}: expected an object")
-    return found
+    return value

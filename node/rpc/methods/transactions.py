@@ -15,11 +15,11 @@ from chandlery.node.rpc.dispatch import BulkHandler, Methods
 from chandlery.node.rpc.errors import (
     TIMEOUT,
     RpcError,
-    refused,
+    rejection_error,
     server_error,
-    unknown_type,
+    unsupported_type_message,
 )
-from chandlery.node.rpc.formats import hex_data, waiting_json
+from chandlery.node.rpc.formats import hex_data, pooled_transaction_json
 from chandlery.node.rpc.params import Params
 
 DEFAULT_RECEIPT_TIMEOUT_MS = 30_000
@@ -38,7 +38,7 @@ class TransactionMethods:
         self._waiters: dict[Hash32, list[asyncio.Future[None]]] = defaultdict(list)
         self.stop = chain.heads.subscribe(self._on_head)
 
-    def table(self) -> Methods:
+    def method_table(self) -> Methods:
         """Return the handlers by method name."""
         return {
             "eth_sendRawTransaction": self.send_raw,
@@ -53,7 +53,7 @@ class TransactionMethods:
             "parity_pendingTransactions": self.waiting,
         }
 
-    def bulk(self) -> Mapping[str, BulkHandler]:
+    def bulk_handlers(self) -> Mapping[str, BulkHandler]:
         """Return the handlers that serve many requests of a batch together, by method
         name.
         """
@@ -73,21 +73,30 @@ class TransactionMethods:
                 answers.append(error)
         submitted = iter(await self._submit_all(transactions))
         return [
-            _answer(next(submitted)) if answer is None else answer for answer in answers
+            _format_submit_result(next(submitted)) if answer is None else answer
+            for answer in answers
         ]
 
-    async def _submit_all(self, raws: list[bytes]) -> list[Hash32 | TxError]:
+    async def _submit_all(self, raw_txs: list[bytes]) -> list[Hash32 | TxError]:
         """Submit transactions and return a hash or an error for each. Unsupported types
         are rejected without reaching the pool.
         """
-        words = [unknown_type(raw, self._chain.has_blobs) for raw in raws]
-        known = [raw for raw, refusal in zip(raws, words, strict=True) if not refusal]
-        submitted = iter(await self._chain.submit(known) if known else ())
+        type_errors = [
+            unsupported_type_message(raw, self._chain.has_blobs) for raw in raw_txs
+        ]
+        supported_txs = [
+            raw
+            for raw, refusal in zip(raw_txs, type_errors, strict=True)
+            if not refusal
+        ]
+        submitted = iter(
+            await self._chain.submit(supported_txs) if supported_txs else ()
+        )
         return [
             TxError(keccak256(raw), ErrorKind.UNSUPPORTED_TYPE, refusal)
             if refusal
             else next(submitted)
-            for raw, refusal in zip(raws, words, strict=True)
+            for raw, refusal in zip(raw_txs, type_errors, strict=True)
         ]
 
     async def send_raw_sync(self, raw: Any) -> dict[str, Any]:
@@ -111,10 +120,12 @@ class TransactionMethods:
                     await final
                 receipt = await self._receipt(submitted)
         except TimeoutError:
-            status = await self._status_of(submitted)
-            raise not_final(hex_data(submitted), timeout_ms, status) from None
+            status = await self._lookup_status(submitted)
+            raise receipt_timeout_error(
+                hex_data(submitted), timeout_ms, status
+            ) from None
         finally:
-            self._forget(submitted, final)
+            self._remove_waiter(submitted, final)
         if receipt is None:
             raise server_error("the receipt is not indexed yet; ask for it by hash")
         return receipt
@@ -122,7 +133,7 @@ class TransactionMethods:
     async def _submit(self, transaction: bytes) -> Hash32:
         [answer] = await self._submit_all([transaction])
         if isinstance(answer, TxError):
-            raise refused(answer)
+            raise rejection_error(answer)
         return answer
 
     def _on_head(self, head: BlockAndReceipts) -> None:
@@ -133,10 +144,10 @@ class TransactionMethods:
                 if not waiter.done():
                     waiter.set_result(None)
 
-    def _forget(self, wanted: Hash32, waiter: asyncio.Future[None]) -> None:
-        self._waiters[wanted].remove(waiter)
-        if not self._waiters[wanted]:
-            del self._waiters[wanted]
+    def _remove_waiter(self, tx_hash: Hash32, waiter: asyncio.Future[None]) -> None:
+        self._waiters[tx_hash].remove(waiter)
+        if not self._waiters[tx_hash]:
+            del self._waiters[tx_hash]
 
     async def transaction_status(self, raw: Any) -> dict[str, Any]:
         """Return what this node knows about a transaction. Params: [hash].
@@ -147,28 +158,30 @@ class TransactionMethods:
         - `reason`: a short code for why it was dropped, or null.
         - `message`: a sentence that explains why it is not included, or null.
         """
-        return await self._status_of(Params(raw, 1).hash(0))
+        return await self._lookup_status(Params(raw, 1).hash(0))
 
-    async def _status_of(self, wanted: Hash32) -> dict[str, Any]:
+    async def _lookup_status(self, tx_hash: Hash32) -> dict[str, Any]:
         chain = self._chain
 
         def find() -> dict[str, Any]:
-            if place := chain.locate(wanted):
-                return {"status": "included", "blockNumber": hex(place[0])}
-            if entry := chain.pooled(wanted):
+            if location := chain.locate_transaction(tx_hash):
+                return {"status": "included", "blockNumber": hex(location[0])}
+            if entry := chain.pooled_transaction(tx_hash):
                 return {"status": "pending" if entry.executable else "queued"}
-            if drop := chain.dropped(wanted):
+            if drop := chain.drop_record(tx_hash):
                 code = drop.reason.name.lower()
                 return {"status": "dropped", "reason": code, "message": drop.message}
             return {"status": "unknown"}
 
-        found = await chain.read(find)
-        obstacle = chain.pool.obstacle(wanted, chain.rules.base_fee_after(chain.head))
+        lookup = await chain.read(find)
+        blocker = chain.pool.exclusion_reason(
+            tx_hash, chain.rules.base_fee_after(chain.head)
+        )
         return {
             "reason": None,
-            "message": obstacle or None,
+            "message": blocker or None,
             "blockNumber": None,
-        } | found
+        } | lookup
 
     async def status(self, raw: Any) -> dict[str, str]:
         """Return the number of transactions in the pool as {pending, queued}. Pending
@@ -184,19 +197,25 @@ class TransactionMethods:
         sender and then by nonce.
         """
         Params(raw, 0)
-        return self._grouped(self._chain.pool_content(), waiting_json)
+        return self._group_by_sender(
+            self._chain.pool_content(), pooled_transaction_json
+        )
 
     async def waiting(self, raw: Any) -> list[dict[str, Any]]:
         """Return the list of executable transactions in the pool."""
         Params(raw, 0)
-        return [waiting_json(e) for e in self._chain.pool_content() if e.executable]
+        return [
+            pooled_transaction_json(e)
+            for e in self._chain.pool_content()
+            if e.executable
+        ]
 
     async def inspect(self, raw: Any) -> dict[str, Any]:
         """Return the pool's transactions in the structure of `txpool_content`, but with
         each transaction shortened to a one-line summary.
         """
         Params(raw, 0)
-        return self._grouped(self._chain.pool_content(), _summary)
+        return self._group_by_sender(self._chain.pool_content(), _inspect_summary)
 
     async def content_from(self, raw: Any) -> dict[str, Any]:
         """Return one sender's transactions in the pool as {pending, queued}. Each group
@@ -204,10 +223,10 @@ class TransactionMethods:
         """
         sender = Params(raw, 1).address(0)
         entries = [e for e in self._chain.pool_content() if e.info.sender == sender]
-        grouped = self._grouped(entries, waiting_json)
+        grouped = self._group_by_sender(entries, pooled_transaction_json)
         return {kind: rows.get(hex_data(sender), {}) for kind, rows in grouped.items()}
 
-    def _grouped(
+    def _group_by_sender(
         self, entries: list[PooledTransaction], show: Callable[[PooledTransaction], Any]
     ) -> dict[str, Any]:
         answer: dict[str, dict[str, dict[str, Any]]] = {"pending": {}, "queued": {}}
@@ -222,13 +241,13 @@ def receipt_timeout_ms(params: Params) -> int:
     """Return the timeout of eth_sendRawTransactionSync. As in EIP-7966 and geth, a
     value that is not positive selects the default, and large values are capped.
     """
-    given = params.raw(1)
-    if given is None or (type(given) is int and given < 0):
+    timeout_param = params.raw(1)
+    if timeout_param is None or (type(timeout_param) is int and timeout_param < 0):
         return DEFAULT_RECEIPT_TIMEOUT_MS
     return min(params.quantity(1), MAX_RECEIPT_TIMEOUT_MS) or DEFAULT_RECEIPT_TIMEOUT_MS
 
 
-def not_final(
+def receipt_timeout_error(
     digest: str, timeout_ms: int, status: Mapping[str, Any] | None = None
 ) -> RpcError:
     """Return the timeout error of eth_sendRawTransactionSync (code 4, EIP-7966). It
@@ -240,17 +259,17 @@ def not_final(
     return RpcError(TIMEOUT, message, digest)
 
 
-def _answer(submitted: Hash32 | TxError) -> str | RpcError:
+def _format_submit_result(submitted: Hash32 | TxError) -> str | RpcError:
     if isinstance(submitted, TxError):
-        return refused(submitted)
+        return rejection_error(submitted)
     return hex_data(submitted)
 
 
-def _summary(entry: PooledTransaction) -> str:
+def _inspect_summary(entry: PooledTransaction) -> str:
     transaction = decode_transaction(entry.raw)
     to: Address | None = transaction.to
-    where = hex_data(to) if to else "contract creation"
+    recipient = hex_data(to) if to else "contract creation"
     return (
-        f"{where}: {transaction.value} wei + {transaction.gas_limit} gas "
+        f"{recipient}: {transaction.value} wei + {transaction.gas_limit} gas "
         f"× {transaction.max_fee} wei"  # noqa: RUF001  (geth's own sign)
     )

@@ -9,20 +9,24 @@ from dataclasses import replace
 
 from chandlery.node.chain.block import Block, HeaderInvalid
 from chandlery.node.chain.genesis import Genesis
-from chandlery.node.chain.validators import CertificateError, SigningDomain, signers_of
+from chandlery.node.chain.validators import (
+    CertificateError,
+    SigningDomain,
+    recover_signers,
+)
 from chandlery.node.execution.executor import BlockInvalid
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.simulation.history import Final, History
+from chandlery.node.simulation.history import FinalBlockRecord, History
 from chandlery.node.simulation.machine.keys import SimulatedVerifier
 from chandlery.node.simulation.machine.ledger import Ledger, StateDisk
-from chandlery.node.simulation.machine.virtual_time import START_S
-from chandlery.node.simulation.plan import Kind, Plan, quorum_of
+from chandlery.node.simulation.machine.virtual_time import START_TIME_S
+from chandlery.node.simulation.plan import FaultKind, Plan, quorum_size
 
-MAX_RATE = 1.02
+MAX_CLOCK_RATE = 1.02
 """Maximum speed of a host's clock relative to true time."""
 
 
-def agreement(finals: Sequence[Final]) -> Iterator[str]:
+def check_agreement(finals: Sequence[FinalBlockRecord]) -> Iterator[str]:
     """Check that honest hosts agree on each height and append blocks in order."""
     agreed: dict[int, tuple[str, Hash32]] = {}
     heights: dict[str, int] = {}
@@ -40,7 +44,7 @@ def agreement(finals: Sequence[Final]) -> Iterator[str]:
 
 
 def validators_by_height(
-    genesis: Genesis, finals: Sequence[Final]
+    genesis: Genesis, finals: Sequence[FinalBlockRecord]
 ) -> dict[int, tuple[Address, ...]]:
     """Return the validator set for each height, as determined by the previous block."""
     sets = {1: genesis.validators.addresses}
@@ -49,7 +53,9 @@ def validators_by_height(
     return sets
 
 
-def certificates(genesis: Genesis, finals: Sequence[Final]) -> Iterator[str]:
+def check_certificates(
+    genesis: Genesis, finals: Sequence[FinalBlockRecord]
+) -> Iterator[str]:
     """Check that each commit certificate is signed by a quorum of the validators for
     its height.
     """
@@ -58,30 +64,35 @@ def certificates(genesis: Genesis, finals: Sequence[Final]) -> Iterator[str]:
     checked: dict[bytes, None] = {}
     for final in finals:
         header, certificate = final.block.header, final.certificate
-        place = f"certificate of height {header.number} at {final.host}"
+        label = f"certificate of height {header.number} at {final.host}"
         if (certificate.height, certificate.digest) != (header.number, header.digest):
-            yield (f"validity: the {place} is for another block")
+            yield (f"validity: the {label} is for another block")
         if final.block.certificate in checked:
             continue
         checked[final.block.certificate] = None
         members = sets[header.number]
         try:
-            seals = signers_of(certificate, domain, SimulatedVerifier())
+            seals = recover_signers(certificate, domain, SimulatedVerifier())
         except CertificateError as error:
-            yield f"validity: the {place}: {error}"
+            yield f"validity: the {label}: {error}"
             continue
         signers = dict.fromkeys(seals)
-        known = [signer for signer in signers if signer in members]
-        if len(known) < quorum_of(len(members)):
-            yield f"validity: the {place} has {len(known)} seals of {len(members)}"
+        member_signers = [signer for signer in signers if signer in members]
+        if len(member_signers) < quorum_size(len(members)):
+            yield (
+                f"validity: the {label} has {len(member_signers)} seals of "
+                f"{len(members)}"
+            )
 
 
-def validity(genesis: Genesis, finals: Sequence[Final]) -> Iterator[str]:
+def check_validity(
+    genesis: Genesis, finals: Sequence[FinalBlockRecord]
+) -> Iterator[str]:
     """Check that every final block is valid, by executing it again from the genesis."""
     ledger = Ledger(genesis, StateDisk())
     sets = validators_by_height(genesis, finals)
     parent = genesis.header
-    for final in _longest(finals):
+    for final in _longest_chain(finals):
         header = final.block.header
         try:
             rules = genesis.consensus.header_rules
@@ -102,7 +113,9 @@ def validity(genesis: Genesis, finals: Sequence[Final]) -> Iterator[str]:
         parent = header
 
 
-def timestamps(genesis: Genesis, finals: Sequence[Final], plan: Plan) -> Iterator[str]:
+def check_timestamps(
+    genesis: Genesis, finals: Sequence[FinalBlockRecord], plan: Plan
+) -> Iterator[str]:
     """Check that no block's timestamp is ahead of the fastest validator clock.
 
     A block may always repeat its parent's timestamp, unless the parent is the genesis.
@@ -110,15 +123,15 @@ def timestamps(genesis: Genesis, finals: Sequence[Final], plan: Plan) -> Iterato
     `max_clock_drift_s`.
     """
     drift_s = genesis.consensus.max_clock_drift_s if plan.faulty else 0
-    jumps = [fault for fault in plan.faults if fault.kind is Kind.JUMP]
+    jumps = [fault for fault in plan.faults if fault.kind is FaultKind.JUMP]
     reached_s = 0
-    for final in _longest(finals):
+    for final in _longest_chain(finals):
         at_s = final.at_ms / 1000
         ahead_s = {name: 0.0 for name in plan.validators}
         for jump in jumps:
             for name in jump.hosts if jump.at_s <= at_s else ():
                 ahead_s[name] += max(0.0, jump.value)
-        now_s = START_S + int(at_s * MAX_RATE + max(ahead_s.values()))
+        now_s = START_TIME_S + int(at_s * MAX_CLOCK_RATE + max(ahead_s.values()))
         header = final.block.header
         if header.timestamp > max(now_s + drift_s, reached_s):
             late_s = header.timestamp - now_s
@@ -126,10 +139,12 @@ def timestamps(genesis: Genesis, finals: Sequence[Final], plan: Plan) -> Iterato
         reached_s = header.timestamp
 
 
-def exactly_once(history: History, finals: Sequence[Final]) -> Iterator[str]:
+def check_exactly_once(
+    history: History, finals: Sequence[FinalBlockRecord]
+) -> Iterator[str]:
     """Check that no acknowledged transaction is lost and none is included twice."""
     seen: dict[Hash32, int] = {}
-    for final in _longest(finals):
+    for final in _longest_chain(finals):
         block = Block.decode(final.block.encoded)
         for digest in block.transaction_hashes():
             if digest in seen:
@@ -140,9 +155,9 @@ def exactly_once(history: History, finals: Sequence[Final]) -> Iterator[str]:
             yield f"exactly once: {digest.hex()[:8]}, acknowledged by {host}, is lost"
 
 
-def _longest(finals: Sequence[Final]) -> list[Final]:
+def _longest_chain(finals: Sequence[FinalBlockRecord]) -> list[FinalBlockRecord]:
     """Return the chain of the host with the most blocks."""
-    chains: dict[str, list[Final]] = {}
+    chains: dict[str, list[FinalBlockRecord]] = {}
     for final in finals:
         chains.setdefault(final.host, []).append(final)
     return max(chains.values(), key=len, default=[])

@@ -1,7 +1,7 @@
 """Checks that hosts store valid evidence of every equivocation that they observe.
 
 A validator equivocates if it signs two different messages of the same type, height and
-round. `EquivocationWatch` independently records each equivocation that a host's
+round. `EquivocationRecorder` independently records each equivocation that a host's
 consensus engine receives for its current height. The evidence must end up on the host's
 disk, unless the host crashes first. ROUND_CHANGE messages are excluded, because the
 engine keeps only each validator's latest one.
@@ -16,15 +16,15 @@ from chandlery.node.consensus.effects import Effect
 from chandlery.node.consensus.engine import Engine
 from chandlery.node.consensus.events import Event, MessageReceived
 from chandlery.node.consensus.messages import Evidence, Message, RoundChange
-from chandlery.node.consensus.round_state import ROUNDS_KEPT, HeightState, Phase
+from chandlery.node.consensus.round_state import MAX_RETAINED_ROUNDS, HeightState, Phase
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.simulation.history import Equivocation, History
-from chandlery.node.simulation.machine.keys import SimulatedVerifier, name_of
+from chandlery.node.simulation.machine.keys import SimulatedVerifier, host_name
 
 
-class EquivocationWatch:
+class EquivocationRecorder:
     """Wraps a host's consensus engine and records the conflicting messages that the
-    engine receives. It implements `node.driver.loop.Steps`.
+    engine receives. It implements `node.driver.loop.SteppableEngine`.
     """
 
     def __init__(
@@ -40,7 +40,7 @@ class EquivocationWatch:
         self._suspects = dict.fromkeys(suspects)
         self._history = history
         self._state: HeightState | None = None
-        self._first: dict[tuple[Address, int, int], Hash32] = {}
+        self._first_digests: dict[tuple[Address, int, int], Hash32] = {}
         self._crowded: dict[tuple[Address, int], None] = {}
 
     def step(self, event: Event) -> list[Effect]:
@@ -48,10 +48,10 @@ class EquivocationWatch:
         if isinstance(event, MessageReceived):
             message = event.message
             if message.signed.author in self._suspects:
-                self._look(message)
+                self._inspect_message(message)
         return self._engine.step(event)
 
-    def _look(self, message: Message) -> None:
+    def _inspect_message(self, message: Message) -> None:
         height, payload = self._engine._height, message.signed.payload
         if height is None or isinstance(payload, RoundChange):
             return
@@ -62,66 +62,76 @@ class EquivocationWatch:
             return
         if state is not self._state:
             self._state = state
-            self._first, self._crowded = {}, {}
+            self._first_digests, self._crowded = {}, {}
         kind = int(payload.code)
-        # The consensus engine keeps each validator's messages for at most ROUNDS_KEPT
-        # rounds. Beyond that limit the engine may miss conflicting messages, so this
-        # checker does not require evidence of them.
-        if len(_kept(state, kind).get(author, {})) >= ROUNDS_KEPT:
+        # The consensus engine keeps each validator's messages for at most
+        # MAX_RETAINED_ROUNDS rounds. Beyond that limit the engine may miss conflicting
+        # messages, so this checker does not require evidence of them.
+        if len(_stored_messages(state, kind).get(author, {})) >= MAX_RETAINED_ROUNDS:
             self._crowded[author, kind] = None
-        first = self._first.setdefault((author, kind, payload.round), payload.digest)
+        first = self._first_digests.setdefault(
+            (author, kind, payload.round), payload.digest
+        )
         if first != payload.digest and (author, kind) not in self._crowded:
             seen = Equivocation(self._host, author, kind, payload.height)
-            self._history.doubled.setdefault(seen, self._history.now_ms())
+            self._history.equivocations.setdefault(seen, self._history.now_ms())
 
 
-def _kept(state: HeightState, kind: int) -> Mapping[Address, Mapping[int, Any]]:
+def _stored_messages(
+    state: HeightState, kind: int
+) -> Mapping[Address, Mapping[int, Any]]:
     log = state.log
     return (log._proposals, log._prepares, log._commits)[kind]
 
 
-def forget_unstored(history: History, host: str, kept: Iterable[Evidence]) -> None:
+def excuse_lost_evidence(history: History, host: str, kept: Iterable[Evidence]) -> None:
     """Excuse a crashed host for the equivocation evidence that it lost in the crash.
 
     `kept` is the evidence that reached the host's disk. All other equivocations that
     the host observed are removed from `history`.
     """
-    found = dict.fromkeys(_doubled(host, evidence) for evidence in kept)
-    for seen in [s for s in history.doubled if s.host == host and s not in found]:
-        del history.doubled[seen]
+    equivocations = dict.fromkeys(_to_equivocation(host, evidence) for evidence in kept)
+    for seen in [
+        s for s in history.equivocations if s.host == host and s not in equivocations
+    ]:
+        del history.equivocations[seen]
 
 
-def true_evidence(
+def check_evidence_valid(
     host: str, kept: Iterable[Evidence], domain: SigningDomain, guilty: Iterable[str]
 ) -> Iterator[str]:
     """Check that a host's stored evidence of equivocation is valid, and that it accuses
     no honest validator.
     """
     names = tuple(guilty)
-    for found in kept:
-        accused = name_of(found.first.author)
+    for evidence in kept:
+        accused = host_name(evidence.first.author)
         try:
-            verify_evidence(found, domain, SimulatedVerifier())
+            verify_evidence(evidence, domain, SimulatedVerifier())
         except EvidenceInvalid as error:
             yield (f"evidence: {host} stores invalid evidence: {error}")
         if accused not in names:
             yield f"evidence: {host} accuses {accused}, who is honest"
 
 
-def whole_evidence(
+def check_evidence_complete(
     history: History, host: str, kept: Iterable[Evidence]
 ) -> Iterator[str]:
     """Check that `host` stored every equivocation it saw before the faults ended."""
-    found = dict.fromkeys(_doubled(host, evidence) for evidence in kept)
-    for seen, at_ms in history.doubled.items():
-        if seen.host == host and at_ms <= history.healed_ms and seen not in found:
-            place = f"two payloads of kind {seen.kind} at height {seen.height}"
+    equivocations = dict.fromkeys(_to_equivocation(host, evidence) for evidence in kept)
+    for seen, at_ms in history.equivocations.items():
+        if (
+            seen.host == host
+            and at_ms <= history.healed_ms
+            and seen not in equivocations
+        ):
+            label = f"two payloads of kind {seen.kind} at height {seen.height}"
             yield (
-                f"evidence: {host} saw {place} by {name_of(seen.author)} but stored no "
-                "evidence"
+                f"evidence: {host} saw {label} by {host_name(seen.author)} but stored "
+                "no evidence"
             )
 
 
-def _doubled(host: str, evidence: Evidence) -> Equivocation:
+def _to_equivocation(host: str, evidence: Evidence) -> Equivocation:
     payload = evidence.first.payload
     return Equivocation(host, evidence.first.author, int(payload.code), payload.height)

@@ -16,18 +16,18 @@ from chandlery.node.consensus.messages import (
     RoundChange,
 )
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.simulation.history import FirstSent, History, Recovered
-from chandlery.node.simulation.plan import quorum_of
+from chandlery.node.simulation.history import History, RecoveryRecord, SentMessageRecord
+from chandlery.node.simulation.plan import quorum_size
 
-HIGHEST_ROUND = 100_000
+MAX_PLAUSIBLE_ROUND = 100_000
 """A round number that no honest host reaches by timeouts within a simulation."""
 
-Sets = Mapping[int, tuple[Address, ...]]
+ValidatorSets = Mapping[int, tuple[Address, ...]]
 
 
 def without_recovered(
-    signed: Sequence[FirstSent], recovered: Sequence[Recovered]
-) -> list[FirstSent]:
+    signed: Sequence[SentMessageRecord], recovered: Sequence[RecoveryRecord]
+) -> list[SentMessageRecord]:
     """Return the signed messages that must be checked for conflicts.
 
     `chandlery recover` makes a host forget what it signed above a given height.
@@ -45,7 +45,7 @@ def without_recovered(
     ]
 
 
-def contradictions(signed: Sequence[FirstSent]) -> Iterator[str]:
+def check_no_double_signing(signed: Sequence[SentMessageRecord]) -> Iterator[str]:
     """Check that a host signs at most one payload per height, round and type."""
     first: dict[tuple[str, int, int, str], object] = {}
     for fact in signed:
@@ -55,7 +55,7 @@ def contradictions(signed: Sequence[FirstSent]) -> Iterator[str]:
             yield f"contradiction: {key[0]} signed two {key[3]} at {key[1]}/{key[2]}"
 
 
-def locks(signed: Sequence[FirstSent]) -> Iterator[str]:
+def check_locks(signed: Sequence[SentMessageRecord]) -> Iterator[str]:
     """Check that no host forgets a block for which it sent a COMMIT.
 
     After a COMMIT in round r, the host's later ROUND_CHANGE messages for that height
@@ -69,13 +69,13 @@ def locks(signed: Sequence[FirstSent]) -> Iterator[str]:
             committed[key] = max(payload.round, committed.get(key, -1))
         elif isinstance(payload, RoundChange) and key in committed:
             prepared = payload.prepared_round
-            carried = -1 if prepared is None else prepared
-            if payload.round > committed[key] > carried:
-                place = f"{payload.height}/{payload.round}"
-                yield f"lock: {fact.host} forgot its COMMIT in the ROUND_CHANGE {place}"
+            prepared_round = -1 if prepared is None else prepared
+            if payload.round > committed[key] > prepared_round:
+                label = f"{payload.height}/{payload.round}"
+                yield f"lock: {fact.host} forgot its COMMIT in the ROUND_CHANGE {label}"
 
 
-def durability(signed: Sequence[FirstSent]) -> Iterator[str]:
+def check_durability(signed: Sequence[SentMessageRecord]) -> Iterator[str]:
     """Check that hosts write to disk before they send a consensus message.
 
     Every message must be in the safety log, the on-disk record of what the host has
@@ -84,23 +84,23 @@ def durability(signed: Sequence[FirstSent]) -> Iterator[str]:
     """
     for fact in signed:
         payload = fact.message.signed.payload
-        place = f"{payload.code.name} {payload.height}/{payload.round} of {fact.host}"
+        label = f"{payload.code.name} {payload.height}/{payload.round} of {fact.host}"
         if not fact.is_logged:
-            yield (f"durability: {place} was sent before its safety record was on disk")
+            yield (f"durability: {label} was sent before its safety record was on disk")
         if not fact.has_body:
-            yield (f"durability: {place} was sent before its block's body was on disk")
+            yield (f"durability: {label} was sent before its block's body was on disk")
         if not fact.is_lock_durable:
-            yield f"lock: a restart after {place} would restore a different lock"
+            yield f"lock: a restart after {label} would restore a different lock"
 
 
-def rounds(signed: Sequence[FirstSent]) -> Iterator[str]:
+def check_round_bound(signed: Sequence[SentMessageRecord]) -> Iterator[str]:
     """Check that no honest host jumps to an implausibly high consensus round.
 
     Byzantine validators try to cause such jumps.
     """
     for fact in signed:
         payload = fact.message.signed.payload
-        if payload.round > HIGHEST_ROUND:
+        if payload.round > MAX_PLAUSIBLE_ROUND:
             yield f"rounds: {fact.host} was carried to round {payload.round}"
             return
 
@@ -109,7 +109,7 @@ def rounds(signed: Sequence[FirstSent]) -> Iterator[str]:
 class AgreedChain:
     """The final headers and validator sets, which are needed to check proposals."""
 
-    sets: Sets
+    sets: ValidatorSets
     headers: Mapping[int, Header]
     """The final headers by height, including the genesis header."""
 
@@ -125,7 +125,9 @@ class AgreedChain:
         return is_justified(message, members, self.headers[height - 1])
 
 
-def proposals(signed: Sequence[FirstSent], chain: AgreedChain) -> Iterator[str]:
+def check_proposals(
+    signed: Sequence[SentMessageRecord], chain: AgreedChain
+) -> Iterator[str]:
     """Check that every PROPOSAL from an honest host is justified."""
     for fact in signed:
         message = fact.message
@@ -133,12 +135,12 @@ def proposals(signed: Sequence[FirstSent], chain: AgreedChain) -> Iterator[str]:
             continue
         payload = message.signed.payload
         if not chain.is_justified(message):
-            place = f"{payload.height}/{payload.round}"
-            yield f"justification: {fact.host} sent an unjustified PROPOSAL {place}"
+            label = f"{payload.height}/{payload.round}"
+            yield f"justification: {fact.host} sent an unjustified PROPOSAL {label}"
 
 
-def prepares(
-    history: History, signed: Sequence[FirstSent], chain: AgreedChain
+def check_prepares(
+    history: History, signed: Sequence[SentMessageRecord], chain: AgreedChain
 ) -> Iterator[str]:
     """Check that a host sends a PREPARE only after receiving a justified PROPOSAL."""
     for fact in signed:
@@ -146,19 +148,28 @@ def prepares(
         if not isinstance(payload, Prepare) or payload.height not in chain.sets:
             continue
         key = (fact.host, payload.height, payload.round, payload.digest)
-        found = history.proposals.get(key, [])
-        if not any(chain.is_justified(proposal) for proposal in found):
-            why = "an unjustified PROPOSAL" if found else "no PROPOSAL of that round"
-            place = f"{payload.height}/{payload.round}"
-            yield f"justification: {fact.host} sent PREPARE {place} on {why}"
+        round_proposals = history.proposals.get(key, [])
+        if not any(chain.is_justified(proposal) for proposal in round_proposals):
+            reason = (
+                "an unjustified PROPOSAL"
+                if round_proposals
+                else "no PROPOSAL of that round"
+            )
+            label = f"{payload.height}/{payload.round}"
+            yield f"justification: {fact.host} sent PREPARE {label} on {reason}"
 
 
-def proposer_of(members: tuple[Address, ...], parent: Header, round_: int) -> Address:
+def expected_proposer(
+    members: tuple[Address, ...], parent: Header, round_: int
+) -> Address:
     """Return the proposer of `round_`. Validators take turns in address order, starting
     after the proposer of the parent block.
     """
-    above = [member for member in members if member > parent.coinbase]
-    ring = [*above, *(member for member in members if member <= parent.coinbase)]
+    later_members = [member for member in members if member > parent.coinbase]
+    ring = [
+        *later_members,
+        *(member for member in members if member <= parent.coinbase),
+    ]
     return ring[round_ % len(ring)]
 
 
@@ -168,8 +179,8 @@ def is_justified(
     """Return whether a PROPOSAL satisfies `isProposalJustification` in the QBFT
     specification.
     """
-    proposal, quorum = message.signed.payload, quorum_of(len(members))
-    proposer = proposer_of(members, parent, proposal.round)
+    proposal, quorum = message.signed.payload, quorum_size(len(members))
+    proposer = expected_proposer(members, parent, proposal.round)
     is_fresh = message.block.header.coinbase == proposer and not message.prepares
     if message.signed.author != proposer:
         return False

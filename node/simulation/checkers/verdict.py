@@ -4,12 +4,15 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from chandlery.node.chain.validators import SigningDomain
-from chandlery.node.driver.signatures import TooManyLost
+from chandlery.node.driver.signatures import TooManyLostSafetyLogs
 from chandlery.node.simulation.checkers import agreement, signatures
-from chandlery.node.simulation.checkers.evidence import true_evidence, whole_evidence
+from chandlery.node.simulation.checkers.evidence import (
+    check_evidence_complete,
+    check_evidence_valid,
+)
 from chandlery.node.simulation.history import History
 from chandlery.node.simulation.machine.disk import DISK_NAME
-from chandlery.node.simulation.world import World, resume_bound_s
+from chandlery.node.simulation.world import World, recovery_deadline_s
 
 MAX_FINDINGS = 12
 """Maximum number of violations reported per run. One bug usually causes many."""
@@ -27,10 +30,10 @@ class Verdict:
         return not self.findings
 
 
-def verdict_of(world: World) -> Verdict:
+def run_checkers(world: World) -> Verdict:
     """Run all checkers on the honest hosts' behaviour."""
-    found = list(dict.fromkeys(_findings(world)))
-    return Verdict(tuple(found[:MAX_FINDINGS]))
+    findings = list(dict.fromkeys(_findings(world)))
+    return Verdict(tuple(findings[:MAX_FINDINGS]))
 
 
 def _findings(world: World) -> Iterator[str]:
@@ -39,27 +42,27 @@ def _findings(world: World) -> Iterator[str]:
     finals = [f for f in history.finals if f.host in honest]
     signed = [s for s in history.signed if s.host in honest]
     signed = signatures.without_recovered(signed, history.recovered)
-    yield from agreement.agreement(finals)
-    yield from agreement.certificates(genesis, finals)
-    yield from agreement.validity(genesis, finals)
-    yield from agreement.exactly_once(history, finals)
-    yield from agreement.timestamps(genesis, finals, world.plan)
-    yield from signatures.contradictions(signed)
-    yield from signatures.locks(signed)
-    yield from signatures.durability(signed)
-    yield from signatures.rounds(signed)
+    yield from agreement.check_agreement(finals)
+    yield from agreement.check_certificates(genesis, finals)
+    yield from agreement.check_validity(genesis, finals)
+    yield from agreement.check_exactly_once(history, finals)
+    yield from agreement.check_timestamps(genesis, finals, world.plan)
+    yield from signatures.check_no_double_signing(signed)
+    yield from signatures.check_locks(signed)
+    yield from signatures.check_durability(signed)
+    yield from signatures.check_round_bound(signed)
     chain = signatures.AgreedChain(
         agreement.validators_by_height(genesis, finals),
         {0: genesis.header, **{f.block.header.number: f.block.header for f in finals}},
     )
-    yield from signatures.proposals(signed, chain)
-    yield from signatures.prepares(history, signed, chain)
-    yield from evidence(world)
-    yield from endings(history, honest, world.plan.wiped)
-    yield from signing_bans(world)
-    yield from penalties(history, honest)
-    yield from liveness(world)
-    yield from settings(world)
+    yield from signatures.check_proposals(signed, chain)
+    yield from signatures.check_prepares(history, signed, chain)
+    yield from check_evidence(world)
+    yield from check_exits(history, honest, world.plan.wiped_validators)
+    yield from check_signing_bans(world)
+    yield from check_penalties(history, honest)
+    yield from check_liveness(world)
+    yield from check_settings(world)
     for block in history.ahead:
         yield f"durability: the state of {block} was committed before its block"
     for overflow in history.overflows:
@@ -72,30 +75,30 @@ def _findings(world: World) -> Iterator[str]:
         yield f"internal error: {failure}"
 
 
-def liveness(world: World) -> Iterator[str]:
+def check_liveness(world: World) -> Iterator[str]:
     """Check that after the temporary faults end, every healthy host finalizes a block
     in time, restored validators sign again, and every client's transactions complete.
     """
-    history, bound_s = world.history, resume_bound_s(world.plan)
+    history, bound_s = world.history, recovery_deadline_s(world.plan)
     for host in world.healthy:
         resumed_ms = history.resumed_ms.get(host.name)
         if resumed_ms is None:
             yield (f"liveness: {host.name} finalized no block in {bound_s:g} s")
     for name in world.silent_after_restore():
         yield f"liveness: {name} was restored and did not sign again in {bound_s:g} s"
-    for pair in world.wire.lost_links(host.name for host in world.honest):
+    for pair in world.network.lost_links(host.name for host in world.honest):
         yield f"addresses: {pair} have not found each other again"
     for client in history.unfinished:
         yield f"liveness: {client}"
 
 
-def settings(world: World) -> Iterator[str]:
+def check_settings(world: World) -> Iterator[str]:
     """Check that honest hosts at the same height have the same chain settings."""
-    known: dict[int, object] = {}
+    by_height: dict[int, object] = {}
     for host in world.honest:
         if host.driver is not None:
             status = host.driver.status()
-            first = known.setdefault(status.height, status.consensus)
+            first = by_height.setdefault(status.height, status.consensus)
             if status.consensus != first:
                 yield (
                     f"settings: {host.name} has different settings after block "
@@ -103,33 +106,40 @@ def settings(world: World) -> Iterator[str]:
                 )
 
 
-def evidence(world: World) -> Iterator[str]:
+def check_evidence(world: World) -> Iterator[str]:
     """Check that honest hosts store valid evidence of every equivocation they saw."""
     domain = SigningDomain(world.genesis.chain_id, world.genesis.digest)
-    guilty = (*world.plan.faulty, *world.plan.wiped)
+    faulty_hosts = (*world.plan.faulty, *world.plan.wiped_validators)
     for host in world.honest:
-        kept = tuple(host.store.evidence())
-        yield from true_evidence(host.name, kept, domain, guilty)
+        stored_evidence = tuple(host.store.evidence())
+        yield from check_evidence_valid(
+            host.name, stored_evidence, domain, faulty_hosts
+        )
         # A host with a permanent fault may never complete the write.
         if host in world.healthy:
-            yield from whole_evidence(world.history, host.name, kept)
+            yield from check_evidence_complete(
+                world.history, host.name, stored_evidence
+            )
 
 
-def penalties(history: History, honest: list[str]) -> Iterator[str]:
+def check_penalties(history: History, honest: list[str]) -> Iterator[str]:
     """Check that no honest node penalizes another."""
-    for found in history.penalties:
-        if found.host in honest and found.peer in honest:
-            yield f"penalty: {found.host} penalized honest {found.peer}: {found.reason}"
+    for penalty in history.penalties:
+        if penalty.host in honest and penalty.peer in honest:
+            yield (
+                f"penalty: {penalty.host} penalized honest {penalty.peer}: "
+                f"{penalty.reason}"
+            )
 
 
-def signing_bans(world: World) -> Iterator[str]:
+def check_signing_bans(world: World) -> Iterator[str]:
     """Check that no honest validator with an intact safety log stops signing."""
     for host in world.honest:
         if host.name in world.history.signing_bans and host.has_original_log:
             yield f"halt: {host.name} stopped signing although its safety log is intact"
 
 
-def endings(
+def check_exits(
     history: History, honest: list[str], wiped: tuple[str, ...]
 ) -> Iterator[str]:
     """Check that honest nodes exit only for a legitimate reason.
@@ -137,11 +147,11 @@ def endings(
     A node may exit after an injected disk failure. It may also exit if the simulation
     deleted the safety logs of more than f validators, including its own.
     """
-    for ended in history.ended:
-        code = getattr(ended.error, "exit_code", None)
-        is_right = (code == 4 and DISK_NAME in str(ended.error)) or (
-            isinstance(ended.error, TooManyLost) and ended.host in wiped
+    for ending in history.ended:
+        code = getattr(ending.error, "exit_code", None)
+        is_expected = (code == 4 and DISK_NAME in str(ending.error)) or (
+            isinstance(ending.error, TooManyLostSafetyLogs) and ending.host in wiped
         )
         # An error without an exit code is a bug, even on a faulty host.
-        if (ended.host in honest or code is None) and not is_right:
-            yield (f"ending: {ended.host} exited unexpectedly: {ended.error!r}")
+        if (ending.host in honest or code is None) and not is_expected:
+            yield (f"ending: {ending.host} exited unexpectedly: {ending.error!r}")

@@ -1,12 +1,13 @@
 """A simulated disk on which a power cut may lose or tear unsynced writes.
 
-`Disk` implements `node.storage.files.Files` for one host. Written bytes stay in the
-page cache until `sync`. A power cut keeps the synced content and a random number of the
-later writes, in order. The last surviving write may be torn: cut off at any byte, or
-filled with zeros from a sector boundary on. Killing the process loses nothing.
+`Disk` implements `node.storage.files.FileSystem` for one host. Written bytes stay in
+the page cache until `sync`. A power cut keeps the synced content and a random number of
+the later writes, in order. The last surviving write may be torn: cut off at any byte,
+or filled with zeros from a sector boundary on. Killing the process loses nothing.
 
-Each `sync` and each block store `commit` counts as one durable write. Setting `cut_at`
-cuts the power before, during or after the durable write with a given number.
+Each `sync` and each block store `commit` counts as one durable write. Setting
+`power_cut_at` cuts the power before, during or after the durable write with a given
+number.
 """
 
 import errno
@@ -34,7 +35,7 @@ class PowerLost(BaseException):
     """The host lost power. The code under test must not catch this exception."""
 
 
-class Moment(Enum):
+class PowerCutTiming(Enum):
     """When the power is cut, relative to a durable write."""
 
     BEFORE = "before"
@@ -52,13 +53,13 @@ class Inode:
     """The unsynced writes in order: (offset, data), or (length, None) to truncate."""
 
 
-def _apply(content: bytearray, at: int, data: bytes | None) -> None:
+def _apply(content: bytearray, offset: int, data: bytes | None) -> None:
     if data is None:
-        del content[at:]
+        del content[offset:]
         return
-    if len(content) < at:
-        content.extend(bytes(at - len(content)))
-    content[at : at + len(data)] = data
+    if len(content) < offset:
+        content.extend(bytes(offset - len(content)))
+    content[offset : offset + len(data)] = data
 
 
 class Disk:
@@ -69,20 +70,21 @@ class Disk:
         self._names: dict[str, Inode] = {}
         self._durable_names: dict[str, Inode] = {}
         self._open: dict[int, Inode] = {}
-        self._next = 3
+        self._next_descriptor = 3
         self.is_full = False
-        self.slow_s = 0.0
+        self.max_extra_latency_s = 0.0
         """Maximum extra latency of a write."""
         self.failing_syncs = 0
         """Number of upcoming fsyncs or block store commits that will fail with an
         error.
         """
-        self.writes = 0
+        self.write_count = 0
         """Number of fsyncs and block store commits so far."""
-        self.cut_at: tuple[int, Moment] | None = None
-        self.is_cut = False
-        self.on_cut: Callable[[], None] = _nothing
-        """A callback that runs when the power cut scheduled by `cut_at` happens."""
+        self.power_cut_at: tuple[int, PowerCutTiming] | None = None
+        self.is_powered_off = False
+        self.on_power_cut: Callable[[], None] = _noop
+        """A callback that runs when the power cut scheduled by `power_cut_at` happens.
+        """
 
     # --- durable writes ---
 
@@ -91,47 +93,47 @@ class Disk:
 
         The transaction is durable when this method returns.
         """
-        self._check()
+        self._check_power()
         if self.is_full:
             raise DiskFull(NO_SPACE)
-        moment = self._moment()
+        crash_point = self._scheduled_cut_timing()
         if self.failing_syncs:
             self.failing_syncs -= 1
             if self._random.random() < 0.5:
                 apply()
             raise StorageFailed(SYNC_FAILURE)
-        if moment is Moment.BEFORE:
-            self._cut()
-        if moment is not Moment.AT or self._random.random() < 0.5:
+        if crash_point is PowerCutTiming.BEFORE:
+            self._cut_power()
+        if crash_point is not PowerCutTiming.AT or self._random.random() < 0.5:
             apply()
-        if moment is not None:
-            self._cut()
+        if crash_point is not None:
+            self._cut_power()
 
     def sync(self, file: int) -> None:
         """Make a file's content durable, like fsync."""
-        self._check()
+        self._check_power()
         inode = self._open[file]
-        moment = self._moment()
+        crash_point = self._scheduled_cut_timing()
         if self.failing_syncs:
             self.failing_syncs -= 1
             raise OSError(errno.EIO, SYNC_FAILURE)
-        if moment in (Moment.BEFORE, Moment.AT):
-            self._cut()
+        if crash_point in (PowerCutTiming.BEFORE, PowerCutTiming.AT):
+            self._cut_power()
         for write in inode.unsynced:
             _apply(inode.durable, *write)
         inode.unsynced.clear()
-        if moment is Moment.AFTER:
-            self._cut()
+        if crash_point is PowerCutTiming.AFTER:
+            self._cut_power()
 
     def sync_folder(self, _: Path) -> None:
         """Make the directory entries durable."""
-        self._check()
-        moment = self._moment()
-        if moment in (Moment.BEFORE, Moment.AT):
-            self._cut()
+        self._check_power()
+        crash_point = self._scheduled_cut_timing()
+        if crash_point in (PowerCutTiming.BEFORE, PowerCutTiming.AT):
+            self._cut_power()
         self._durable_names = dict(self._names)
-        if moment is Moment.AFTER:
-            self._cut()
+        if crash_point is PowerCutTiming.AFTER:
+            self._cut_power()
 
     # --- the page cache ---
 
@@ -151,18 +153,18 @@ class Disk:
             if not flags & O_CREAT:
                 raise FileNotFoundError(path.name)
             inode = self._names[path.name] = Inode()
-        self._next += 1
-        self._open[self._next] = inode
+        self._next_descriptor += 1
+        self._open[self._next_descriptor] = inode
         if flags & O_TRUNC:
-            self.truncate(self._next, 0)
-        return self._next
+            self.truncate(self._next_descriptor, 0)
+        return self._next_descriptor
 
     def pwrite(self, file: int, data: bytes | memoryview, at: int) -> int:
         """Write all of `data` at offset `at`.
 
         If the disk is full, write only part of the data and raise OSError.
         """
-        self._check()
+        self._check_power()
         raw = bytes(data)
         if self.is_full:
             raw = raw[: self._random.randrange(len(raw) + 1)] if raw else raw
@@ -175,7 +177,7 @@ class Disk:
 
     def truncate(self, file: int, length: int) -> None:
         """Truncate a file to `length` bytes."""
-        self._check()
+        self._check_power()
         inode = self._open[file]
         if len(inode.cached) != length:
             _apply(inode.cached, length, None)
@@ -187,27 +189,27 @@ class Disk:
 
     def replace(self, source: Path, target: Path) -> None:
         """Rename `source` to `target`, replacing any existing file."""
-        self._check()
+        self._check_power()
         self._names[target.name] = self._names.pop(source.name)
 
     def remove(self, path: Path) -> None:
         """Delete a file if it exists."""
-        self._check()
+        self._check_power()
         self._names.pop(path.name, None)
 
     # --- crashes ---
 
-    def durable(self, name: str) -> bytes:
+    def durable_content(self, name: str) -> bytes:
         """Return the content of a file that is guaranteed to survive a power cut."""
         inode = self._durable_names.get(name)
         return bytes(inode.durable) if inode else b""
 
-    def cached(self, name: str) -> bytes:
+    def cached_content(self, name: str) -> bytes:
         """Return the content of a file as readers currently see it."""
         inode = self._names.get(name)
         return bytes(inode.cached) if inode else b""
 
-    def place(self, name: str, content: bytes | None) -> None:
+    def overwrite(self, name: str, content: bytes | None) -> None:
         """Overwrite a file as an operator would from a backup; None deletes it."""
         if content is None:
             self._names.pop(name, None)
@@ -222,62 +224,62 @@ class Disk:
         In a power cut, unsynced writes may also be lost or only partly written.
         """
         self._open.clear()
-        self.is_cut = True
+        self.is_powered_off = True
         if is_power_cut:
             if self._random.random() < 0.5:
                 self._names = dict(self._durable_names)
             for inode in self._names.values():
-                self._tear(inode)
+                self._tear_unsynced_writes(inode)
         self._durable_names = dict(self._names)
 
     def restart(self) -> None:
         """Restore the power."""
-        self.is_cut = False
-        self.cut_at = None
+        self.is_powered_off = False
+        self.power_cut_at = None
 
-    def _tear(self, inode: Inode) -> None:
+    def _tear_unsynced_writes(self, inode: Inode) -> None:
         writes, content = inode.unsynced, bytearray(inode.durable)
-        kept = self._random.randrange(len(writes) + 1) if writes else 0
-        for write in writes[:kept]:
+        surviving_count = self._random.randrange(len(writes) + 1) if writes else 0
+        for write in writes[:surviving_count]:
             _apply(content, *write)
-        if kept < len(writes):
-            at, data = writes[kept]
+        if surviving_count < len(writes):
+            offset, data = writes[surviving_count]
             if data is not None:
-                _apply(content, at, self._torn(at, data))
+                _apply(content, offset, self._torn_write(offset, data))
         inode.cached, inode.durable = bytearray(content), content
         inode.unsynced = []
 
-    def _torn(self, at: int, data: bytes) -> bytes:
+    def _torn_write(self, offset: int, data: bytes) -> bytes:
         """Return what remains of `data` after an interrupted write: either a prefix, or
         some whole sectors followed by zeros.
         """
         length = self._random.randrange(len(data) + 1)
         if self._random.random() < 0.7:
             return data[:length]
-        length = max(0, (at + length) // SECTOR_BYTES * SECTOR_BYTES - at)
+        length = max(0, (offset + length) // SECTOR_BYTES * SECTOR_BYTES - offset)
         return data[:length].ljust(len(data), b"\0")
 
-    def _moment(self) -> Moment | None:
-        self.writes += 1
-        if self.cut_at is not None and self.cut_at[0] == self.writes:
-            return self.cut_at[1]
+    def _scheduled_cut_timing(self) -> PowerCutTiming | None:
+        self.write_count += 1
+        if self.power_cut_at is not None and self.power_cut_at[0] == self.write_count:
+            return self.power_cut_at[1]
         return None
 
-    def _cut(self) -> None:
-        self.is_cut = True
-        self.on_cut()
+    def _cut_power(self) -> None:
+        self.is_powered_off = True
+        self.on_power_cut()
         raise PowerLost
 
-    def _check(self) -> None:
-        if self.is_cut:
+    def _check_power(self) -> None:
+        if self.is_powered_off:
             raise PowerLost
 
 
-def _nothing() -> None:
+def _noop() -> None:
     return None
 
 
-MAX_LOST_LOOKUPS = 4
+MAX_LOST_INDEX_BLOCKS = 4
 
 
 class SimulatedBlockStore(MemoryBlockStore):
@@ -298,7 +300,7 @@ class SimulatedBlockStore(MemoryBlockStore):
         self._disk = disk
         self._random = random
         self._staged: dict[int, FinalBlock] = {}
-        self._written = 0
+        self._indexed_height = 0
         self.on_final: Callable[[FinalBlock], None] = _ignore
         """Called with every block that becomes durable."""
 
@@ -331,9 +333,9 @@ class SimulatedBlockStore(MemoryBlockStore):
 
     def flush(self) -> None:
         """Write the buffered entries of the transaction index to disk."""
-        self._disk.commit(self._write_lookups)
+        self._disk.commit(self._write_index)
 
-    def staged_blocks(self) -> int:
+    def staged_block_count(self) -> int:
         """Return the number of blocks whose transaction index entries are still
         buffered.
         """
@@ -341,21 +343,21 @@ class SimulatedBlockStore(MemoryBlockStore):
 
     def indexed_height(self) -> int:
         """Return the height of the last block in the on-disk transaction index."""
-        return self._written
+        return self._indexed_height
 
     @property
-    def finals(self) -> Sequence[FinalBlock]:
+    def final_blocks(self) -> Sequence[FinalBlock]:
         """The stored blocks, from block 1 on."""
-        return self._finals
+        return self._final_blocks
 
     @property
-    def prepared(self) -> frozenset[Hash32]:
+    def prepared_digests(self) -> frozenset[Hash32]:
         """The hashes of the stored blocks that are prepared but not final."""
         return frozenset(self._bodies)
 
     def save_to(self, real: SqliteBlockStore) -> None:
         """Write the blocks, prepared blocks and evidence to an empty real store."""
-        real.append_verified(self._finals)
+        real.append_verified(self._final_blocks)
         for digest, (height, block) in self._bodies.items():
             real.put_body(height, digest, block)
         for evidence in self._evidence:
@@ -363,14 +365,14 @@ class SimulatedBlockStore(MemoryBlockStore):
 
     def load_from(self, real: SqliteBlockStore, added: Sequence[FinalBlock]) -> None:
         """Keep exactly what `real` holds, of this store and of the chain `added`."""
-        bodies, height = self._bodies, len(self._finals)
-        chain = [*self._finals, *added[height:]]
+        bodies, height = self._bodies, len(self._final_blocks)
+        chain = [*self._final_blocks, *added[height:]]
         MemoryBlockStore.__init__(self, real.identity)
-        self._written = 0
+        self._indexed_height = 0
         for final in chain:
             if real.height_of(final.header.digest) is not None:
                 MemoryBlockStore.append(self, final)
-        for final in self._finals[height:]:
+        for final in self._final_blocks[height:]:
             self.on_final(final)
         self._bodies = {d: body for d, body in bodies.items() if real.body(d)}
         self._evidence = list(real.evidence())
@@ -378,10 +380,16 @@ class SimulatedBlockStore(MemoryBlockStore):
     def copy_from(self, other: "SimulatedBlockStore") -> None:
         """Become a copy of another store's files."""
         self.identity = other.identity
-        self._finals, self._heights = list(other._finals), dict(other._heights)
-        self._sets, self._locations = dict(other._sets), dict(other._locations)
+        self._final_blocks, self._heights = (
+            list(other._final_blocks),
+            dict(other._heights),
+        )
+        self._validator_sets, self._locations = (
+            dict(other._validator_sets),
+            dict(other._locations),
+        )
         self._bodies, self._evidence = dict(other._bodies), list(other._evidence)
-        self._staged, self._written = dict(other._staged), other._written
+        self._staged, self._indexed_height = dict(other._staged), other._indexed_height
 
     def crash(self, is_power_cut: bool) -> None:
         """Discard the buffered entries of the transaction index.
@@ -390,16 +398,16 @@ class SimulatedBlockStore(MemoryBlockStore):
         """
         self._staged.clear()
         if is_power_cut:
-            lost = self._random.randrange(MAX_LOST_LOOKUPS)
-            self._written = max(0, self._written - lost)
+            lost = self._random.randrange(MAX_LOST_INDEX_BLOCKS)
+            self._indexed_height = max(0, self._indexed_height - lost)
         self._locations = {
             transaction_hash: place
             for transaction_hash, place in self._locations.items()
-            if place[0] <= self._written
+            if place[0] <= self._indexed_height
         }
 
-    def _write_lookups(self) -> None:
-        self._written = max([self._written, *self._staged])
+    def _write_index(self) -> None:
+        self._indexed_height = max([self._indexed_height, *self._staged])
         self._staged.clear()
 
 

@@ -10,30 +10,32 @@ from hashlib import blake2b
 from chandlery.node.primitives.secp256k1 import SignatureError
 from chandlery.node.primitives.types import Address, Hash32, Signature
 
-NAMES = "ABCDEFGHIJKLMNOPQRSTUV"
+HOST_NAMES = "ABCDEFGHIJKLMNOPQRSTUV"
 FOLLOWERS = ("X", "Y")
 """The names of hosts that never become validators."""
 SECRET = b"simulated signatures"
 
 
-def address_of(name: str) -> Address:
+def host_address(name: str) -> Address:
     """Return a host's validator address. Hosts "A" and "A2" share one key, so they have
     the same address.
     """
     return Address(bytes([0xA0 + ord(name[0]) - ord("A")]) * 20)
 
 
-NAMED: dict[Address, str] = {address_of(name): name for name in (*NAMES, *FOLLOWERS)}
+NAMES_BY_ADDRESS: dict[Address, str] = {
+    host_address(name): name for name in (*HOST_NAMES, *FOLLOWERS)
+}
 
 
-def name_of(address: Address) -> str:
+def host_name(address: Address) -> str:
     """Return the name of the host with this address, or "?" if there is none."""
-    return NAMED.get(address, "?")
+    return NAMES_BY_ADDRESS.get(address, "?")
 
 
 # Cached, because every receiving host verifies the same signature.
 @lru_cache(maxsize=1024)
-def _seal(address: Address, digest: Hash32) -> bytes:
+def _keyed_hash(address: Address, digest: Hash32) -> bytes:
     return blake2b(address + digest, key=SECRET, digest_size=44).digest()
 
 
@@ -41,17 +43,17 @@ class SimulatedSigner:
     """A `node.chain.validators.Signer` that signs with a keyed hash."""
 
     def __init__(self, name: str) -> None:
-        self.address = address_of(name)
+        self.address = host_address(name)
 
     def sign(self, digest: Hash32) -> Signature:
         """Return a 65-byte signature: the address, the keyed hash and a zero byte."""
-        return Signature(self.address + _seal(self.address, digest) + b"\0")
+        return Signature(self.address + _keyed_hash(self.address, digest) + b"\0")
 
 
 class SimulatedVerifier:
     """A `node.chain.validators.Verifier` for the signatures of SimulatedSigner."""
 
-    def recover(self, digest: Hash32, signature: bytes) -> Address:
+    def recover_senders(self, digest: Hash32, signature: bytes) -> Address:
         """Return the address that signed `digest`. Raises SignatureError.
 
         As with ECDSA, a signature of another digest yields an unrelated address.
@@ -59,6 +61,6 @@ class SimulatedVerifier:
         if signature[64:] != b"\0":
             raise SignatureError("not a signature")
         author = Address(bytes(signature[:20]))
-        if signature[20:64] != _seal(author, digest):
+        if signature[20:64] != _keyed_hash(author, digest):
             return Address(blake2b(digest + signature, digest_size=20).digest())
         return author

@@ -9,8 +9,8 @@ node relies on:
 - At most MAX_PENDING_BLOCKS executed blocks are uncommitted.
 - After a crash, the state may be older than the latest stored block.
 
-The hosts of a simulation may share a cache of results (`Executions`), since the same
-block on the same state always gives the same result.
+The hosts of a simulation may share a cache of results (`ExecutionCache`), since the
+same block on the same state always gives the same result.
 
 A transaction has this layout:
 
@@ -18,8 +18,8 @@ A transaction has this layout:
 
 There are four kinds. PAY transfers the amount. JOIN and LEAVE add or remove one
 validator, at most once per block and never below the genesis's `min_validators`. CHANGE
-switches the chain to one of SETTINGS after NOTICE blocks. The checksum stands in for a
-signature: a transaction that a Byzantine node has altered is invalid.
+switches the chain to one of SETTINGS after NOTICE_BLOCKS blocks. The checksum stands in
+for a signature: a transaction that a Byzantine node has altered is invalid.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -29,8 +29,8 @@ from hashlib import blake2b
 from typing import Any, NamedTuple
 from zlib import crc32
 
-from chandlery.node.chain.block import Block, Header, bits_of
-from chandlery.node.chain.changes import CHANGES_CONTRACT, Change
+from chandlery.node.chain.block import Block, Header, bloom_mask
+from chandlery.node.chain.changes import CHANGES_CONTRACT, SettingsChange
 from chandlery.node.chain.contracts import changes_code
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.hardforks import Hardfork
@@ -43,7 +43,7 @@ from chandlery.node.execution.executor import (
     BuildLimits,
     BuiltBlock,
     ErrorKind,
-    Executed,
+    ExecutionResult,
     ExecutionTimeout,
     ExecutorFailed,
     TxError,
@@ -53,7 +53,7 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.trie import list_root
 from chandlery.node.primitives.types import Address, Hash32
 
-NOTICE = 3
+NOTICE_BLOCKS = 3
 """Number of blocks before a settings change takes effect. It is small, so that changes
 happen while faults are active.
 """
@@ -70,25 +70,27 @@ timeout exceeds its genesis value, so the simulation's recovery deadline stays v
 """
 
 
-def argument_of(number: int) -> Address:
+def settings_argument(number: int) -> Address:
     """Return the argument with which a CHANGE transaction selects SETTINGS[number]."""
     return Address(bytes([number]) * 20)
 
 
-def scheduled(
-    changes: tuple[Change, ...], argument: Address, number: int
-) -> tuple[Change, ...]:
+def schedule_change(
+    changes: tuple[SettingsChange, ...], argument: Address, number: int
+) -> tuple[SettingsChange, ...]:
     """Schedule a change to the chain's settings, and return the new list of changes.
 
     The change was requested in block `number`. It replaces any entry of `changes` that
     has not taken effect yet.
     """
     settings = SETTINGS[argument[0] % len(SETTINGS)]
-    change = Change(*settings, fork=Hardfork.PRAGUE, height=number + NOTICE)
+    change = SettingsChange(
+        *settings, fork=Hardfork.PRAGUE, height=number + NOTICE_BLOCKS
+    )
     return (*(known for known in changes if known.height <= number), change)
 
 
-def gas_limit_at(height: int, changes: tuple[Change, ...], first: int) -> int:
+def gas_limit_at(height: int, changes: tuple[SettingsChange, ...], first: int) -> int:
     """Return the gas limit at `height`, starting from the genesis limit `first`.
 
     It is computed independently of the code under test.
@@ -100,7 +102,7 @@ def gas_limit_at(height: int, changes: tuple[Change, ...], first: int) -> int:
     return limit
 
 
-class View:
+class LedgerView:
     """Read access to the simulated state. It implements the part of
     `node.execution.executor.StateView` that a running node uses.
     """
@@ -108,7 +110,7 @@ class View:
     def __init__(
         self,
         accounts: Mapping[Address, tuple[int, int]],
-        changes: tuple[Change, ...] = (),
+        changes: tuple[SettingsChange, ...] = (),
     ) -> None:
         self._accounts = accounts
         self._changes = changes
@@ -129,7 +131,9 @@ class View:
         """
         if account != CHANGES_CONTRACT:
             return 0
-        return [len(self._changes), *(change.word for change in self._changes)][slot]
+        return [len(self._changes), *(change.storage_word for change in self._changes)][
+            slot
+        ]
 
 
 PAY, JOIN, LEAVE, CHANGE = 0, 1, 2, 3
@@ -137,11 +141,11 @@ TRANSACTION_BYTES = 62
 GAS = 21_000
 RECEIPT = b"\xc0"
 FEE_WEI = 10**12
-KEPT_STATES = 8
-KEPT_EXECUTIONS = 64
-PRICES = 8
+RETAINED_STATES = 8
+MAX_CACHED_EXECUTIONS = 64
+FEE_LEVELS = 8
 """Number of distinct priority fees. A simulated transaction's priority fee is derived
-from the amount it transfers: 1 + amount % PRICES wei.
+from the amount it transfers: 1 + amount % FEE_LEVELS wei.
 """
 
 Accounts = dict[Address, tuple[int, int]]
@@ -160,7 +164,7 @@ def _with_checksum(content: bytes) -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class State:
+class LedgerState:
     """The state after a block: each account's (nonce, balance) and the next validator
     set.
     """
@@ -169,11 +173,11 @@ class State:
     digest: Hash32
     accounts: Accounts
     validators: tuple[Address, ...]
-    changes: tuple[Change, ...] = ()
+    changes: tuple[SettingsChange, ...] = ()
     """The scheduled changes to the chain's settings."""
 
 
-class Applied(NamedTuple):
+class ApplyResult(NamedTuple):
     """The result of applying transactions to a state."""
 
     accounts: Accounts
@@ -181,29 +185,29 @@ class Applied(NamedTuple):
     touched: tuple[Address, ...]
     root: Hash32
     """A hash of the accounts, validators and changes."""
-    changes: tuple[Change, ...]
+    changes: tuple[SettingsChange, ...]
 
 
 @dataclass(slots=True)
 class StateDisk:
     """The account states flushed to the simulated disk, which survive a crash."""
 
-    states: list[State] = field(default_factory=list)
+    states: list[LedgerState] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
 class Execution:
     """A valid block's result on one parent state."""
 
-    parent: State
+    parent: LedgerState
     parent_hash: Hash32
-    after: State
-    executed: Executed
+    after: LedgerState
+    executed: ExecutionResult
 
 
 @dataclass(slots=True)
-class Executions:
-    """A cache of the results of the latest KEPT_EXECUTIONS valid blocks."""
+class ExecutionCache:
+    """A cache of the results of the latest MAX_CACHED_EXECUTIONS valid blocks."""
 
     _found: dict[bytes, Execution] = field(default_factory=dict)
 
@@ -215,15 +219,15 @@ class Executions:
         """
         return self._found.get(block)
 
-    def keep(self, block: bytes, execution: Execution) -> None:
+    def put(self, block: bytes, execution: Execution) -> None:
         """Cache a result, evicting the oldest one at the limit."""
         self._found[block] = execution
-        if len(self._found) > KEPT_EXECUTIONS:
+        if len(self._found) > MAX_CACHED_EXECUTIONS:
             del self._found[next(iter(self._found))]
 
 
 @dataclass(slots=True)
-class Processor:
+class ExecutionTimeModel:
     """The virtual time that one host needs to execute blocks.
 
     A block that the host first executes while `slow_s` is set takes that long every
@@ -244,7 +248,7 @@ class Processor:
             raise ExecutionTimeout(f"not executed within {limit_ms} ms")
         self._spent_s += cost_s
 
-    def take_spent_s(self) -> float:
+    def drain_spent_s(self) -> float:
         """Return the time charged since the previous call."""
         spent_s, self._spent_s = self._spent_s, 0.0
         return spent_s
@@ -257,34 +261,34 @@ class Ledger:
     newest_fork = NEWEST_FORK
 
     def __init__(
-        self, genesis: Genesis, disk: StateDisk, shared: Executions | None = None
+        self, genesis: Genesis, disk: StateDisk, shared: ExecutionCache | None = None
     ) -> None:
         """Resume from the state last flushed to `disk`.
 
         `shared` is a cache of block results that all hosts of a simulation can use.
         """
-        self._shared = Executions() if shared is None else shared
-        self._minimum = genesis.consensus.min_validators
+        self._execution_cache = ExecutionCache() if shared is None else shared
+        self._min_validators = genesis.consensus.min_validators
         self._gas_limit = genesis.consensus.gas_limit
         self._disk = disk
         if not disk.states:
-            disk.states.append(_first(genesis))
+            disk.states.append(_genesis_state(genesis))
         self._states = {state.digest: state for state in disk.states}
-        self._newest = disk.states[-1]
+        self._latest_state = disk.states[-1]
         self._pending: dict[Hash32, Execution] = {}
-        self.processor = Processor()
+        self.processor = ExecutionTimeModel()
         self.on_commit: Callable[[Hash32], None] = _ignore
         """Called with the hash of every block whose state is committed."""
 
     @property
     def head(self) -> tuple[int, Hash32]:
         """The height and block hash of the latest committed state."""
-        return self._newest.height, self._newest.digest
+        return self._latest_state.height, self._latest_state.digest
 
     @property
     def gas_limit(self) -> int:
         """The gas limit of the next block."""
-        newest = self._newest
+        newest = self._latest_state
         return gas_limit_at(newest.height + 1, newest.changes, self._gas_limit)
 
     @property
@@ -292,9 +296,9 @@ class Ledger:
         """Number of executed blocks that are neither committed nor discarded."""
         return len(self._pending)
 
-    def recover(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
+    def recover_senders(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
         """Decode transactions, returning one result for each, in order."""
-        return [_info(raw) for raw in raws]
+        return [_transaction_info(raw) for raw in raws]
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
@@ -304,7 +308,7 @@ class Ledger:
         accounts, included = dict(state.accounts), list[int]()
         gas, size = limits.gas, limits.bytes
         for position, raw in enumerate(raws):
-            info = _info(raw)
+            info = _transaction_info(raw)
             if isinstance(info, TxError) or gas < GAS or size < len(raw):
                 continue
             nonce, balance = accounts.get(info.sender, (0, 0))
@@ -312,49 +316,52 @@ class Ledger:
                 accounts[info.sender] = (nonce + 1, balance)
                 included.append(position)
                 gas, size = gas - GAS, size - len(raw)
-        chosen = tuple(raws[position] for position in included)
-        applied = self._apply(state, chosen)
-        sealed = _seal(parent, env, applied, chosen)
+        included_txs = tuple(raws[position] for position in included)
+        applied = self._apply(state, included_txs)
+        sealed = _seal(parent, env, applied, included_txs)
         block = sealed.encode()
-        self._shared.keep(block, _execution(state, sealed, applied))
+        self._execution_cache.put(block, _execution(state, sealed, applied))
         return BuiltBlock(block, self._pending_result(block), tuple(included), ())
 
-    def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
+    def execute(self, block: bytes, time_ms: int | None = None) -> ExecutionResult:
         """Execute a block on its parent's committed state. Raises BlockInvalid or
         ExecutionTimeout.
         """
         self.processor.charge(block, time_ms)
         return self._pending_result(block)
 
-    def _pending_result(self, block: bytes) -> Executed:
-        found = self._shared.get(block)
-        if found is None or self._states.get(found.parent_hash) != found.parent:
+    def _pending_result(self, block: bytes) -> ExecutionResult:
+        execution = self._execution_cache.get(block)
+        if (
+            execution is None
+            or self._states.get(execution.parent_hash) != execution.parent
+        ):
             decoded = Block.decode(block)
-            held = self._pending.get(decoded.digest)
-            if held is not None:
-                return held.executed
-            found = self._execute(decoded)
-            self._shared.keep(block, found)
-        held = self._pending.get(found.executed.digest)
-        if held is not None:
-            return held.executed
+            pending = self._pending.get(decoded.digest)
+            if pending is not None:
+                return pending.executed
+            execution = self._execute(decoded)
+            self._execution_cache.put(block, execution)
+        pending = self._pending.get(execution.executed.digest)
+        if pending is not None:
+            return pending.executed
         if len(self._pending) >= MAX_PENDING_BLOCKS:
             raise ExecutorFailed(f"more than {MAX_PENDING_BLOCKS} blocks wait")
-        self._pending[found.executed.digest] = found
-        return found.executed
+        self._pending[execution.executed.digest] = execution
+        return execution.executed
 
     def commit(self, digest: Hash32) -> None:
         """Make an executed block the new head. Committing it again does nothing."""
         if digest in self._states:
             return
-        held = self._pending.get(digest)
-        if held is None:
+        pending = self._pending.get(digest)
+        if pending is None:
             raise UnknownState(digest.hex())
         self.on_commit(digest)
-        self._newest = held.after
-        self._states[digest] = self._newest
+        self._latest_state = pending.after
+        self._states[digest] = self._latest_state
         self._pending.clear()
-        while len(self._states) > KEPT_STATES:
+        while len(self._states) > RETAINED_STATES:
             del self._states[next(iter(self._states))]
 
     def discard(self, digest: Hash32) -> None:
@@ -366,7 +373,7 @@ class Ledger:
         state = self._states.get(digest)
         if state is None:
             raise UnknownState(digest.hex())
-        return View(state.accounts, state.changes)
+        return LedgerView(state.accounts, state.changes)
 
     def flush(self) -> None:
         """Make the recent states durable, so that a restart resumes from them."""
@@ -375,7 +382,7 @@ class Ledger:
     def close(self) -> None:
         """Do nothing; this executor holds no resources."""
 
-    def _parent(self, digest: Hash32) -> State:
+    def _parent(self, digest: Hash32) -> LedgerState:
         state = self._states.get(digest)
         if state is None:
             raise UnknownState(digest.hex())
@@ -385,40 +392,42 @@ class Ledger:
         """Execute a block and check its header. Raises BlockInvalid or UnknownState."""
         header = block.header
         parent = self._parent(header.parent_hash)
-        found = _execution(parent, block, self._apply(parent, block.transactions))
-        _check(header, found.executed, block.transactions)
-        return found
+        execution = _execution(parent, block, self._apply(parent, block.transactions))
+        _check_header(header, execution.executed, block.transactions)
+        return execution
 
-    def _apply(self, parent: State, raws: Sequence[bytes]) -> Applied:
+    def _apply(self, parent: LedgerState, raw_txs: Sequence[bytes]) -> ApplyResult:
         """Apply transactions to `parent`. Raises BlockInvalid for an invalid one."""
         accounts = dict(parent.accounts)
         validators, touched = parent.validators, dict[Address, None]()
         changes = parent.changes
-        for raw in raws:
-            info = _info(raw)
+        for raw in raw_txs:
+            info = _transaction_info(raw)
             if isinstance(info, TxError):
                 raise BlockInvalid(info.message)
             nonce, balance = accounts.get(info.sender, (0, 0))
             if info.nonce != nonce or info.max_cost > balance:
                 raise BlockInvalid(f"nonce {info.nonce}, expected {nonce}")
-            kind, argument, amount = _content(raw)
+            kind, argument, amount = _decode_content(raw)
             accounts[info.sender] = (nonce + 1, balance - amount)
-            there = accounts.get(argument, (0, 0))
-            accounts[argument] = (there[0], there[1] + amount)
+            recipient_state = accounts.get(argument, (0, 0))
+            accounts[argument] = (recipient_state[0], recipient_state[1] + amount)
             touched[info.sender] = None
             if validators == parent.validators:
-                validators = self._changed(validators, raw)
+                validators = self._apply_membership_change(validators, raw)
             if kind == CHANGE:
-                changes = scheduled(changes, argument, parent.height + 1)
+                changes = schedule_change(changes, argument, parent.height + 1)
         root = _root(accounts, validators, changes)
-        return Applied(accounts, validators, tuple(touched), root, changes)
+        return ApplyResult(accounts, validators, tuple(touched), root, changes)
 
-    def _changed(self, old: tuple[Address, ...], raw: bytes) -> tuple[Address, ...]:
-        kind, who, _ = _content(raw)
-        if kind == JOIN and who not in old:
-            return tuple(sorted([*old, who]))
-        if kind == LEAVE and who in old and len(old) > self._minimum:
-            return tuple(member for member in old if member != who)
+    def _apply_membership_change(
+        self, old: tuple[Address, ...], raw: bytes
+    ) -> tuple[Address, ...]:
+        kind, sender, _ = _decode_content(raw)
+        if kind == JOIN and sender not in old:
+            return tuple(sorted([*old, sender]))
+        if kind == LEAVE and sender in old and len(old) > self._min_validators:
+            return tuple(member for member in old if member != sender)
         return old
 
 
@@ -426,24 +435,26 @@ def _ignore(_: Hash32) -> None:
     return None
 
 
-def _first(genesis: Genesis) -> State:
+def _genesis_state(genesis: Genesis) -> LedgerState:
     accounts = {at: (entry.nonce, entry.balance) for at, entry in genesis.alloc.items()}
-    return State(0, genesis.digest, accounts, genesis.validators.addresses)
+    return LedgerState(0, genesis.digest, accounts, genesis.validators.addresses)
 
 
-def _bloom(raws: Sequence[bytes]) -> bytes:
+def _bloom(raw_txs: Sequence[bytes]) -> bytes:
     """Return a block's logs bloom. A transaction that changes the chain's settings
     counts as a log from the contract CHANGES_CONTRACT.
     """
-    is_marked = any(_content(raw)[0] == CHANGE for raw in raws)
-    return (bits_of(CHANGES_CONTRACT) if is_marked else 0).to_bytes(256, "big")
+    is_marked = any(_decode_content(raw)[0] == CHANGE for raw in raw_txs)
+    return (bloom_mask(CHANGES_CONTRACT) if is_marked else 0).to_bytes(256, "big")
 
 
 def _root(
-    accounts: Accounts, validators: tuple[Address, ...], changes: tuple[Change, ...]
+    accounts: Accounts,
+    validators: tuple[Address, ...],
+    changes: tuple[SettingsChange, ...],
 ) -> Hash32:
     parts: list[bytes] = [*validators]
-    parts += [change.word.to_bytes(32, "big") for change in changes]
+    parts += [change.storage_word.to_bytes(32, "big") for change in changes]
     for account in sorted(accounts):
         nonce, balance = accounts[account]
         parts += account, (nonce << 128 | balance).to_bytes(24, "big")
@@ -451,32 +462,32 @@ def _root(
 
 
 def _seal(
-    parent: Header, env: BlockEnv, applied: Applied, raws: tuple[bytes, ...]
+    parent: Header, env: BlockEnv, applied: ApplyResult, raw_txs: tuple[bytes, ...]
 ) -> Block:
     header = Header(
         parent_hash=parent.digest,
         coinbase=env.coinbase,
         state_root=applied.root,
-        transactions_root=list_root(raws),
-        receipts_root=_receipts_root(len(raws)),
-        logs_bloom=_bloom(raws),
+        transactions_root=list_root(raw_txs),
+        receipts_root=_receipts_root(len(raw_txs)),
+        logs_bloom=_bloom(raw_txs),
         number=env.number,
         gas_limit=env.gas_limit,
-        gas_used=GAS * len(raws),
+        gas_used=GAS * len(raw_txs),
         timestamp=env.timestamp,
         extra_data=ValidatorSet(applied.validators).digest,
         prev_randao=env.prev_randao,
         base_fee_per_gas=env.base_fee_per_gas,
     )
-    return Block(header, raws)
+    return Block(header, raw_txs)
 
 
-def _execution(parent: State, block: Block, applied: Applied) -> Execution:
+def _execution(parent: LedgerState, block: Block, applied: ApplyResult) -> Execution:
     header, accounts, count = block.header, applied.accounts, len(block.transactions)
-    after = State(
+    after = LedgerState(
         header.number, header.digest, accounts, applied.validators, applied.changes
     )
-    executed = Executed(
+    executed = ExecutionResult(
         digest=header.digest,
         state_root=applied.root,
         receipts=(RECEIPT,) * count,
@@ -488,17 +499,17 @@ def _execution(parent: State, block: Block, applied: Applied) -> Execution:
     return Execution(parent, header.parent_hash, after, executed)
 
 
-def _info(raw: bytes) -> TxInfo | TxError:
+def _transaction_info(raw: bytes) -> TxInfo | TxError:
     digest = keccak256(raw)
     if len(raw) != TRANSACTION_BYTES or raw != _with_checksum(raw[:-4]):
         return TxError(digest, ErrorKind.MALFORMED, "not a transaction of the ledger")
     sender, nonce = Address(raw[1:21]), int.from_bytes(raw[21:29], "big")
-    _, _, amount = _content(raw)
-    cost, priority = GAS * FEE_WEI + amount, 1 + amount % PRICES
+    _, _, amount = _decode_content(raw)
+    cost, priority = GAS * FEE_WEI + amount, 1 + amount % FEE_LEVELS
     return TxInfo(digest, sender, nonce, GAS, FEE_WEI, priority, cost)
 
 
-def _content(raw: bytes) -> tuple[int, Address, int]:
+def _decode_content(raw: bytes) -> tuple[int, Address, int]:
     """Return a transaction's kind, argument and amount."""
     return raw[29], Address(raw[30:50]), int.from_bytes(raw[50:58], "big")
 
@@ -508,15 +519,17 @@ def _receipts_root(count: int) -> Hash32:
     return list_root((RECEIPT,) * count)
 
 
-def _check(header: Header, executed: Executed, raws: Sequence[bytes]) -> None:
+def _check_header(
+    header: Header, executed: ExecutionResult, raw_txs: Sequence[bytes]
+) -> None:
     """Raise BlockInvalid if the header does not match the execution result."""
-    if header.transactions_root != list_root(raws):
+    if header.transactions_root != list_root(raw_txs):
         raise BlockInvalid("transactions root")
-    if header.gas_used != GAS * len(raws):
+    if header.gas_used != GAS * len(raw_txs):
         raise BlockInvalid("gas used")
-    if header.receipts_root != _receipts_root(len(raws)):
+    if header.receipts_root != _receipts_root(len(raw_txs)):
         raise BlockInvalid("receipts root")
-    if header.logs_bloom != _bloom(raws):
+    if header.logs_bloom != _bloom(raw_txs):
         raise BlockInvalid("logs bloom")
     if header.state_root != executed.state_root:
         raise BlockInvalid("state root")

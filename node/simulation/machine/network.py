@@ -1,9 +1,10 @@
 """The simulated network: delay, loss, duplication, reordering and partitions.
 
-A `Port` is one host's `node.driver.ports.Network`. Messages pass through the real frame
-codec, and penalties and bans through the real `PeerAdmission`. Without faults, messages
-between two hosts keep their order, as on a TCP connection. A link failure is either
-noticed by both ends (the connection breaks) or by neither (messages are silently lost).
+A `NetworkPort` is one host's `node.driver.ports.Network`. Messages pass through the
+real frame codec, and penalties and bans through the real `PeerAdmission`. Without
+faults, messages between two hosts keep their order, as on a TCP connection. A link
+failure is either noticed by both ends (the connection breaks) or by neither (messages
+are silently lost).
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -20,41 +21,50 @@ from chandlery.node.driver.ports import Inbox, PeerInfo, WireMessage
 from chandlery.node.gossip.messages import NodeRecords
 from chandlery.node.gossip.records import AddressBook, RecordKind
 from chandlery.node.primitives.types import Address
-from chandlery.node.simulation.history import CONSENSUS, History, Penalty, describe
+from chandlery.node.simulation.history import (
+    CONSENSUS_TYPES,
+    History,
+    Penalty,
+    describe,
+)
 from chandlery.node.simulation.machine.keys import (
-    NAMES,
+    HOST_NAMES,
     SimulatedVerifier,
-    address_of,
-    name_of,
+    host_address,
+    host_name,
 )
 from chandlery.node.simulation.machine.virtual_time import VirtualLoop
 from chandlery.node.transport import frames
 from chandlery.node.transport.admission import PeerAdmission
-from chandlery.node.transport.handshake import NEWEST_WIRE
-from chandlery.node.transport.rate_limits import BAN_MS, FRAME_PENALTY, REPORT_PENALTY
+from chandlery.node.transport.handshake import LATEST_WIRE_VERSION
+from chandlery.node.transport.rate_limits import (
+    BAN_DURATION_MS,
+    FRAME_PENALTY,
+    REPORT_PENALTY,
+)
 
-MIN_DELAY_S, SPREAD_S = 0.002, 0.028
-NEAR_SPREAD_S = 0.008
+MIN_DELAY_S, JITTER_S = 0.002, 0.028
+LAN_JITTER_S = 0.008
 """Maximum random jitter of a message's delay on a local network."""
-REMEMBERED = 256
+CODEC_CACHE_SIZE = 256
 """Maximum number of entries in the message encoding and decoding caches. Caching helps
 because the same message is often sent several times.
 """
-RUSHED_DELAY_S = 0.0005
+FAST_LINK_DELAY_S = 0.0005
 REDIAL_S = 0.5
 
 
-@lru_cache(maxsize=REMEMBERED)
+@lru_cache(maxsize=CODEC_CACHE_SIZE)
 def _decode_frame(frame: bytes, domain: SigningDomain) -> WireMessage:
-    def consensus(raw: bytes) -> tuple[Message, int]:
+    def decode_consensus(raw: bytes) -> tuple[Message, int]:
         return codec.decode_message(raw, domain, SimulatedVerifier()), 0
 
-    [received] = frames.decode(frame, consensus)
+    [received] = frames.decode(frame, decode_consensus)
     assert received.message is not None
     return received.message
 
 
-def decoded(message: WireMessage, domain: SigningDomain) -> WireMessage:
+def encode_and_decode(message: WireMessage, domain: SigningDomain) -> WireMessage:
     """Return `message` as its receiver decodes it. Raises FrameError."""
     return _decode_frame(frames.encode(message), domain)
 
@@ -72,14 +82,14 @@ class Interceptor(Protocol):
 
     def outgoing(self, peer: Address, message: WireMessage) -> list[WireMessage]: ...
 
-    def forwarded(
+    def messages_to_forward(
         self, peer: Address, message: WireMessage
     ) -> list[tuple[Address, WireMessage]]: ...
 
-    def screened(self, message: WireMessage) -> WireMessage | None: ...
+    def strip_own_signatures(self, message: WireMessage) -> WireMessage | None: ...
 
 
-class Witness(Protocol):
+class MessageObserver(Protocol):
     """Observes the messages that a host sends, and the PROPOSALs that it receives."""
 
     def on_sent(self, message: WireMessage) -> None: ...
@@ -87,7 +97,7 @@ class Witness(Protocol):
     def on_proposal(self, message: ProposalMessage) -> None: ...
 
 
-class Wire:
+class SimulatedNetwork:
     """The simulated network: the links between all hosts, and their current faults."""
 
     def __init__(
@@ -101,34 +111,34 @@ class Wire:
         self._random = random
         self._domain = domain
         self._history = history
-        self._last_s: dict[tuple[str, str], float] = {}
+        self._last_delivery_s: dict[tuple[str, str], float] = {}
         self._encoded: dict[int, tuple[WireMessage, bytes]] = {}
         """A cache of encoded messages, keyed by `id(message)`. A retransmission reuses
         the same message object, so it hits the cache.
         """
         self.on_broadcast: Callable[[str, WireMessage], None] | None = None
         """Called with the sender's name for every broadcast."""
-        self.rushing: list[str] = []
+        self.fast_hosts: list[str] = []
         """The hosts whose links are faster than all others and lose nothing."""
         self.unbannable: list[Address] = []
         """The Byzantine nodes that are never disconnected for misbehaviour."""
-        self.ports: dict[str, Port] = {}
-        self.loss = 0.0
-        self.repeat = 0.0
-        self.muted: dict[int, list[float]] = {}
+        self.ports: dict[str, NetworkPort] = {}
+        self.loss_rate = 0.0
+        self.duplicate_rate = 0.0
+        self.drop_rates_by_type: dict[int, list[float]] = {}
         """Maps a consensus message type to a list of drop probabilities. Each active
         fault that drops this message type adds one probability to the list.
         """
-        self.shuffled = 0
+        self.reorder_faults = 0
         """Number of active faults that reorder messages."""
-        self.slow_s = 0.0
-        self.spread_s = SPREAD_S
+        self.extra_delay_s = 0.0
+        self.jitter_s = JITTER_S
         """Maximum random jitter of a message's delay."""
         self.round_trip_ms: int | None = None
         """The round-trip time that hosts see for their peers; None if unmeasured."""
-        self.ways_s: dict[tuple[str, str], float] = {}
+        self.one_way_delays_s: dict[tuple[str, str], float] = {}
         """The extra one-way delay of each directed link between distant hosts."""
-        self.vanishing: dict[tuple[str, str], int] = {}
+        self.blackholed: dict[tuple[str, str], int] = {}
         """For each (source, target) link, the number of active faults that silently
         drop its messages.
         """
@@ -136,71 +146,76 @@ class Wire:
         """For each (source, target) link, the number of active faults that break its
         connection.
         """
-        self.addresses: Addresses | None = None
+        self.addresses: AddressModel | None = None
         """The hosts' IP addresses, if this simulation includes address changes.
         Otherwise None, and every host knows how to reach every other host.
         """
 
-    def join(self, port: "Port") -> None:
+    def attach_host(self, port: "NetworkPort") -> None:
         """Connect a host that has just started to all reachable hosts."""
         self.ports[port.name] = port
         for other in list(self.ports.values()):
             self.connect(port, other)
 
-    def leave(self, port: "Port") -> None:
+    def detach_host(self, port: "NetworkPort") -> None:
         """Break the connections of a host that has stopped."""
         self.ports.pop(port.name, None)
         for other in list(self.ports.values()):
-            other.forget(port)
+            other.drop_connection(port)
 
-    def connect(self, one: "Port", other: "Port") -> None:
+    def connect(self, one: "NetworkPort", other: "NetworkPort") -> None:
         """Connect two hosts, unless a fault blocks their link or they share a key."""
         if one.address == other.address or self.severed.get((one.name, other.name)):
             return
         if one.has_banned(other.address) or other.has_banned(one.address):
             return
-        if other.name not in one.links and self._find(one, other):
+        if other.name not in one.links and self._resolve_dialler(one, other):
             one.links[other.name] = other
             other.links[one.name] = one
-            for near, far in ((one, other), (other, one)):
+            for local_end, remote_end in ((one, other), (other, one)):
                 delay_s = self._delay_s()
-                self._loop.call_later(delay_s, near.greet, far, context=near.context)
+                self._loop.call_later(
+                    delay_s,
+                    local_end.notify_connected,
+                    remote_end,
+                    context=local_end.context,
+                )
 
-    def disconnect(self, port: "Port", peer: Address, redial_s: float) -> None:
+    def disconnect(self, port: "NetworkPort", peer: Address, redial_s: float) -> None:
         """Close a host's connections to `peer`, and dial again after `redial_s`."""
         for other in port.links_to(peer):
             del port.links[other.name]
-            other.forget(port)
+            other.drop_connection(port)
             # The real transport also notifies the node before it returns.
-            port.on_broken(peer)
-        self._loop.call_later(redial_s, self.dial, context=Context())
+            port.on_connection_broken(peer)
+        self._loop.call_later(redial_s, self.redial_all, context=Context())
 
-    def _find(self, one: "Port", other: "Port") -> bool:
+    def _resolve_dialler(self, one: "NetworkPort", other: "NetworkPort") -> bool:
         """Return whether either host can dial the other, and record which one did."""
         if self.addresses is None:
             return True
-        for near, far in ((one, other), (other, one)):
-            if self.addresses.finds(near, far):
-                near.dialled[far.name] = None
-                far.dialled.pop(near.name, None)
+        for local_end, remote_end in ((one, other), (other, one)):
+            if self.addresses.knows_address(local_end, remote_end):
+                local_end.dialled[remote_end.name] = None
+                remote_end.dialled.pop(local_end.name, None)
                 return True
         return False
 
-    def move(self, name: str) -> None:
+    def change_address(self, name: str) -> None:
         """Give a host a new IP address, which breaks its connections."""
         if self.addresses is not None:
-            self.addresses.move(name)
+            self.addresses.change_address(name)
         port = self.ports.get(name)
         for other in list(port.links.values()) if port else ():
             assert port
-            port.forget(other)
-            other.forget(port)
+            port.drop_connection(other)
+            other.drop_connection(port)
 
-    def dial(self) -> None:
+    def redial_all(self) -> None:
         """Retry the connection between every pair of unconnected hosts."""
         ports = list(self.ports.values())
-        for at, one in enumerate(ports):
-            for other in ports[:at]:
+        for index, one in enumerate(ports):
+            for other in ports[:index]:
                 self.connect(other, one)
 
     def lost_links(self, names: Iterable[str]) -> list[str]:
@@ -217,90 +232,112 @@ class Wire:
         ]
 
     def sever(self, one: str, other: str) -> None:
-        """Break the connection between two hosts until `mend` is called."""
+        """Break the connection between two hosts until `heal` is called."""
         for link in ((one, other), (other, one)):
             self.severed[link] = self.severed.get(link, 0) + 1
-        near, far = self.ports.get(one), self.ports.get(other)
-        if near and far:
-            near.forget(far)
-            far.forget(near)
+        local_end, remote_end = self.ports.get(one), self.ports.get(other)
+        if local_end and remote_end:
+            local_end.drop_connection(remote_end)
+            remote_end.drop_connection(local_end)
 
-    def mend(self, one: str, other: str) -> None:
+    def heal(self, one: str, other: str) -> None:
         """Undo one `sever` call, and reconnect the hosts unless still severed."""
         for link in ((one, other), (other, one)):
             self.severed[link] -= 1
-        near, far = self.ports.get(one), self.ports.get(other)
-        if near and far:
-            self.connect(near, far)
+        local_end, remote_end = self.ports.get(one), self.ports.get(other)
+        if local_end and remote_end:
+            self.connect(local_end, remote_end)
 
-    def part(self, one: str, other: str, way_s: float) -> None:
-        """Add a one-way delay of `way_s` between two hosts, in both directions."""
-        self.ways_s[one, other] = self.ways_s[other, one] = way_s
+    def set_link_delay(self, one: str, other: str, way_s: float) -> None:
+        """Add a one-way delay of `way_s` between two hosts, in both
+        directions.
+        """
+        self.one_way_delays_s[one, other] = self.one_way_delays_s[other, one] = way_s
 
-    def bring_near(self) -> None:
+    def use_local_network(self) -> None:
         """Put all hosts on one local network, with a known short round-trip time."""
-        self.spread_s, self.round_trip_ms = NEAR_SPREAD_S, round(2_000 * MIN_DELAY_S)
+        self.jitter_s, self.round_trip_ms = LAN_JITTER_S, round(2_000 * MIN_DELAY_S)
 
-    def mute(self, code: int, loss: float, begins: bool) -> None:
+    def drop_message_type(self, code: int, loss: float, begins: bool) -> None:
         """Start or stop dropping consensus messages of the type `code`, each with the
         probability `loss`.
         """
-        losses = self.muted.setdefault(code, [])
+        losses = self.drop_rates_by_type.setdefault(code, [])
         if begins:
             losses.append(loss)
         else:
             losses.remove(loss)
 
-    def tell(self, port: "Port", gone: Address) -> None:
+    def notify_disconnect(self, port: "NetworkPort", gone: Address) -> None:
         """Notify a host's process that a connection broke."""
-        self._loop.call_soon(port.on_broken, gone, context=port.context)
+        self._loop.call_soon(port.on_connection_broken, gone, context=port.context)
 
-    def vanish(self, source: str, target: str, more: int) -> None:
+    def blackhole(self, source: str, target: str, more: int) -> None:
         """Start or stop silently dropping all messages from `source` to `target`.
 
         The argument `more` is +1 to start and -1 to stop.
         """
         link = (source, target)
-        self.vanishing[link] = self.vanishing.get(link, 0) + more
+        self.blackholed[link] = self.blackholed.get(link, 0) + more
 
     def carry(
-        self, source: "Port", targets: Iterable["Port"], message: WireMessage
+        self,
+        source: "NetworkPort",
+        targets: Iterable["NetworkPort"],
+        message: WireMessage,
     ) -> None:
         """Deliver a message to each target, subject to delay, loss and duplication."""
         if isinstance(message, NodeRecords):
-            self.insist(source, targets, message)
+            self.deliver_reliably(source, targets, message)
             return
-        loss = self._loss_of(message) if self.muted else self.loss
-        repeat, shuffled, vanishing = self.repeat, self.shuffled, self.vanishing
-        random, last_s, ring = self._random.random, self._last_s, self._loop.ring
+        loss = (
+            self._loss_probability(message)
+            if self.drop_rates_by_type
+            else self.loss_rate
+        )
+        repeat, shuffled, vanishing = (
+            self.duplicate_rate,
+            self.reorder_faults,
+            self.blackholed,
+        )
+        random, last_s, ring = (
+            self._random.random,
+            self._last_delivery_s,
+            self._loop.schedule_fast,
+        )
         now_s, name = self._loop.time(), source.name
-        is_calm, spread_s, ways_s = (
-            not (self.slow_s or shuffled),
-            self.spread_s,
-            self.ways_s,
+        is_undisturbed, spread_s, one_way_delays_s = (
+            not (self.extra_delay_s or shuffled),
+            self.jitter_s,
+            self.one_way_delays_s,
         )
         for target in targets:
             link = (name, target.name)
             if vanishing and vanishing.get(link):
                 continue
-            if name in self.rushing or target.name in self.rushing:
-                ring(now_s + RUSHED_DELAY_S, partial(target.arrive, source, message))
+            if name in self.fast_hosts or target.name in self.fast_hosts:
+                ring(now_s + FAST_LINK_DELAY_S, partial(target.arrive, source, message))
                 continue
             if random() < loss:
                 continue
             for _ in range(2 if random() < repeat else 1):
                 delay_s = MIN_DELAY_S + spread_s * random()
-                if ways_s:
-                    delay_s += ways_s.get(link, 0.0)
-                at_s = now_s + (delay_s if is_calm else self._disturbed_s(delay_s))
+                if one_way_delays_s:
+                    delay_s += one_way_delays_s.get(link, 0.0)
+                at_s = now_s + (
+                    delay_s if is_undisturbed else self._apply_delay_faults(delay_s)
+                )
                 if not shuffled:
                     if (before_s := last_s.get(link, 0.0)) > at_s:
                         at_s = before_s
                     last_s[link] = at_s
                 ring(at_s, partial(target.arrive, source, message))
 
-    def insist(
-        self, source: "Port", targets: Iterable["Port"], message: WireMessage
+    def deliver_reliably(
+        self,
+        source: "NetworkPort",
+        targets: Iterable["NetworkPort"],
+        message: WireMessage,
     ) -> None:
         """Deliver a message reliably for as long as the connection lasts.
 
@@ -310,33 +347,35 @@ class Wire:
         for target in targets:
             if source.links.get(target.name) is not target:
                 continue
-            if self.vanishing.get((source.name, target.name)):
-                self._loop.call_later(1.0, self.insist, source, [target], message)
+            if self.blackholed.get((source.name, target.name)):
+                self._loop.call_later(
+                    1.0, self.deliver_reliably, source, [target], message
+                )
             else:
-                at_s = self._loop.time() + SPREAD_S
-                self._loop.ring(at_s, partial(target.arrive, source, message))
+                at_s = self._loop.time() + JITTER_S
+                self._loop.schedule_fast(at_s, partial(target.arrive, source, message))
 
-    def _loss_of(self, message: WireMessage) -> float:
-        if isinstance(message, CONSENSUS):
+    def _loss_probability(self, message: WireMessage) -> float:
+        if isinstance(message, CONSENSUS_TYPES):
             code = int(message.signed.payload.code)
-            losses: list[float] = self.muted.get(code, [])
-            return max(self.loss, *losses) if losses else self.loss
-        return self.loss
+            losses: list[float] = self.drop_rates_by_type.get(code, [])
+            return max(self.loss_rate, *losses) if losses else self.loss_rate
+        return self.loss_rate
 
-    def passed(self, source: str, message: WireMessage) -> WireMessage | None:
+    def as_received(self, source: str, message: WireMessage) -> WireMessage | None:
         """Return a message as its receiver decodes it, or None if it is malformed."""
         try:
-            return decoded(message, self._domain)
+            return encode_and_decode(message, self._domain)
         except frames.FrameError as error:
-            self._history.note(source, f"refused by the codec: {error}")
+            self._history.log_event(source, f"refused by the codec: {error}")
             return None
 
     def transmit(
-        self, source: "Port", targets: list["Port"], message: WireMessage
+        self, source: "NetworkPort", targets: list["NetworkPort"], message: WireMessage
     ) -> None:
         """Encode, decode and carry a message. The targets reject a malformed one."""
-        frame = self._bytes_of(message)
-        self._history.note_bytes(frame)
+        frame = self._encode_cached(message)
+        self._history.mix_into_digest(frame)
         try:
             received = _decode_frame(frame, self._domain)
         except frames.FrameError as error:
@@ -346,34 +385,34 @@ class Wire:
         else:
             self.carry(source, targets, received)
 
-    def _bytes_of(self, message: WireMessage) -> bytes:
-        known = self._encoded.get(id(message))
+    def _encode_cached(self, message: WireMessage) -> bytes:
+        cached = self._encoded.get(id(message))
         # The cache holds a reference to each message, so Python cannot reuse a cached
         # message's `id` for another object.
-        if known is not None:
-            return known[1]
-        if len(self._encoded) >= REMEMBERED:
+        if cached is not None:
+            return cached[1]
+        if len(self._encoded) >= CODEC_CACHE_SIZE:
             del self._encoded[next(iter(self._encoded))]
         raw = frames.encode(message)
         self._encoded[id(message)] = message, raw
         return raw
 
     def _delay_s(self) -> float:
-        return self._disturbed_s(MIN_DELAY_S + SPREAD_S * self._random.random())
+        return self._apply_delay_faults(MIN_DELAY_S + JITTER_S * self._random.random())
 
-    def _disturbed_s(self, delay_s: float) -> float:
-        if self.slow_s:
-            delay_s += self._random.random() * self.slow_s
-        if self.shuffled:
+    def _apply_delay_faults(self, delay_s: float) -> float:
+        if self.extra_delay_s:
+            delay_s += self._random.random() * self.extra_delay_s
+        if self.reorder_faults:
             delay_s *= 1 + 10 * self._random.random()
         return delay_s
 
 
-class Port:
+class NetworkPort:
     """A running host's connection to the network; a restart creates a new one."""
 
     def __init__(
-        self, name: str, wire: Wire, history: History, context: Context
+        self, name: str, wire: SimulatedNetwork, history: History, context: Context
     ) -> None:
         self.name = name
         self.context = context
@@ -381,12 +420,12 @@ class Port:
         event loop uses the context to identify the host.
         """
         self.arrive = partial(context.run, self.deliver)  # type: ignore[call-arg]
-        self.address = address_of(name)
-        self.links: dict[str, Port] = {}
+        self.address = host_address(name)
+        self.links: dict[str, NetworkPort] = {}
         self.dialled: dict[str, None] = {}
-        self.book = AddressBook()
+        self.address_book = AddressBook()
         self.inbox: Inbox | None = None
-        self.witness: Witness | None = None
+        self.observer: MessageObserver | None = None
         self.liar: Corruption | None = None
         self.fuzzer: Interceptor | None = None
         self.heights: dict[Address, int] = {}
@@ -401,18 +440,18 @@ class Port:
         """Send a message to every connected host that has the key of `peer`."""
         if self.inbox is None:
             return
-        if self.witness:
-            self.witness.on_sent(message)
-        self._history.note(self.name, f"-> {name_of(peer)} {describe(message)}")
+        if self.observer:
+            self.observer.on_sent(message)
+        self._history.log_event(self.name, f"-> {host_name(peer)} {describe(message)}")
         self._emit(self.links_to(peer), message)
 
     def broadcast(self, message: WireMessage) -> None:
         """Send a message to every connected host."""
         if self.inbox is None:
             return
-        if self.witness:
-            self.witness.on_sent(message)
-        self._history.note(self.name, f"-> all {describe(message)}")
+        if self.observer:
+            self.observer.on_sent(message)
+        self._history.log_event(self.name, f"-> all {describe(message)}")
         if self._wire.on_broadcast:
             self._wire.on_broadcast(self.name, message)
         self._emit(list(self.links.values()), message)
@@ -420,13 +459,18 @@ class Port:
     def peers(self) -> list[PeerInfo]:
         """Return the connected peers, with one entry per validator address."""
         if self._wire.addresses is not None:
-            info, links = self._wire.addresses.info, self.links.values()
+            info, links = self._wire.addresses.peer_info, self.links.values()
             return list({port.address: info(self, port) for port in links}.values())
         addresses = dict.fromkeys(port.address for port in self.links.values())
-        trip_ms = self._wire.round_trip_ms
+        rtt_ms = self._wire.round_trip_ms
         return [
             PeerInfo(
-                address, "", False, self.heights.get(address, 0), NEWEST_WIRE, trip_ms
+                address,
+                "",
+                False,
+                self.heights.get(address, 0),
+                LATEST_WIRE_VERSION,
+                rtt_ms,
             )
             for address in addresses
         ]
@@ -435,23 +479,23 @@ class Port:
         """Penalize a peer for misbehaviour, which may get the peer banned."""
         self._penalize(peer, REPORT_PENALTY, reason)
 
-    def admit(self, validators: Sequence[Address]) -> None:
+    def set_allowed_validators(self, validators: Sequence[Address]) -> None:
         """Log the new validator set. Simulations accept connections from any host."""
         self._admission.set_members(validators)
-        names = "".join(name_of(validator) for validator in validators)
-        self._history.note(self.name, f"validators {names}")
+        names = "".join(host_name(validator) for validator in validators)
+        self._history.log_event(self.name, f"validators {names}")
 
     # --- called by the simulated network (Wire) ---
 
-    def links_to(self, peer: Address) -> list["Port"]:
+    def links_to(self, peer: Address) -> list["NetworkPort"]:
         """Return the connected hosts that have the key of `peer`."""
         return [port for port in self.links.values() if port.address == peer]
 
     def has_banned(self, peer: Address) -> bool:
         """Return whether this host currently refuses connections with `peer`."""
-        return self._admission.ban_left_ms(peer, self._history.now_ms()) > 0
+        return self._admission.ban_remaining_ms(peer, self._history.now_ms()) > 0
 
-    def reject(self, source: "Port", reason: str) -> None:
+    def reject(self, source: "NetworkPort", reason: str) -> None:
         """Penalize and disconnect the sender of a malformed frame."""
         if self.inbox is not None and self.links.get(source.name) is source:
             self._penalize(source.address, FRAME_PENALTY, reason)
@@ -460,68 +504,72 @@ class Port:
 
     def _penalize(self, peer: Address, points: int, reason: str) -> None:
         history = self._history
-        history.note(self.name, f"blames {name_of(peer)}: {reason}")
-        history.penalties.append(Penalty(self.name, name_of(peer), reason))
+        history.log_event(self.name, f"blames {host_name(peer)}: {reason}")
+        history.penalties.append(Penalty(self.name, host_name(peer), reason))
         if self.inbox is None or peer in self._wire.unbannable:
             return
         if self._admission.penalize(peer, points, history.now_ms()):
-            history.note(self.name, f"bans {name_of(peer)}")
-            self._wire.disconnect(self, peer, BAN_MS / 1000 + REDIAL_S)
+            history.log_event(self.name, f"bans {host_name(peer)}")
+            self._wire.disconnect(self, peer, BAN_DURATION_MS / 1000 + REDIAL_S)
 
-    def deliver(self, source: "Port", message: WireMessage) -> None:
+    def deliver(self, source: "NetworkPort", message: WireMessage) -> None:
         """Deliver the message if both ends are still connected."""
         if self.inbox is None or self.links.get(source.name) is not source:
             return
-        if self.witness and isinstance(message, ProposalMessage):
-            self.witness.on_proposal(message)
+        if self.observer and isinstance(message, ProposalMessage):
+            self.observer.on_proposal(message)
         if self.liar:
             self.liar.incoming(source.address, message)
         peer = source.address
         if self.fuzzer:
-            for target, made in self.fuzzer.forwarded(peer, message):
-                self.emit_raw(self.links_to(target), made)
-            if (screened := self.fuzzer.screened(message)) is None:
+            for target, outgoing in self.fuzzer.messages_to_forward(peer, message):
+                self.emit_raw(self.links_to(target), outgoing)
+            if (screened := self.fuzzer.strip_own_signatures(message)) is None:
                 return
             message = screened
-        known = self.heights.get(peer, 0)
-        self.heights[peer] = frames.claimed_height(known, peer, message)
+        known_height = self.heights.get(peer, 0)
+        self.heights[peer] = frames.claimed_height(known_height, peer, message)
         self.inbox.on_message(peer, message)
 
-    def greet(self, other: "Port") -> None:
+    def notify_connected(self, other: "NetworkPort") -> None:
         """Notify the node of a new connection, if that connection still exists."""
         if self.inbox is not None and self.links.get(other.name) is other:
             self.inbox.on_connected(other.address)
 
-    def forget(self, other: "Port") -> None:
+    def drop_connection(self, other: "NetworkPort") -> None:
         """Drop the connection to `other`, and notify the node when it next runs."""
         if self.links.pop(other.name, None) and self.inbox is not None:
-            self._wire.tell(self, other.address)
+            self._wire.notify_disconnect(self, other.address)
 
-    def on_broken(self, peer: Address) -> None:
+    def on_connection_broken(self, peer: Address) -> None:
         """Notify the node that its connection to `peer` broke."""
         self.heights.pop(peer, None)
         if self.inbox is not None:
             self.inbox.on_disconnected(peer)
 
-    def emit_raw(self, targets: list["Port"], message: WireMessage) -> None:
+    def emit_raw(self, targets: list["NetworkPort"], message: WireMessage) -> None:
         """Send a message to `targets` without tampering with it."""
         self._wire.transmit(self, targets, message)
 
-    def _emit(self, targets: list["Port"], message: WireMessage) -> None:
+    def _emit(self, targets: list["NetworkPort"], message: WireMessage) -> None:
         if self.liar is None and self.fuzzer is None:
             self.emit_raw(targets, message)
             return
         for target in targets:
             peer = target.address
-            for made in self.liar.outgoing(peer, message) if self.liar else [message]:
-                for sent in self.fuzzer.outgoing(peer, made) if self.fuzzer else [made]:
+            for outgoing in (
+                self.liar.outgoing(peer, message) if self.liar else [message]
+            ):
+                for sent in (
+                    self.fuzzer.outgoing(peer, outgoing) if self.fuzzer else [outgoing]
+                ):
                     self.emit_raw([target], sent)
 
 
 PORT = 30301
 
 
-class Addresses:
+class AddressModel:
     """Models which hosts can connect to each other when IP addresses change.
 
     A host finds its peers through a static peer list, and through addresses that other
@@ -534,11 +582,11 @@ class Addresses:
         self._named = named
         self._moves: dict[str, int] = {}
 
-    def move(self, name: str) -> None:
+    def change_address(self, name: str) -> None:
         """Give the host another IP address."""
         self._moves[name] = self._moves.get(name, 0) + 1
 
-    def listed(self, name: str) -> str:
+    def listed_endpoint(self, name: str) -> str:
         """Return the host's endpoint in the static peer lists."""
         host = f"{name.lower()}.example" if name in self._named else _ip(name, 0)
         return f"{host}:{PORT}"
@@ -547,22 +595,26 @@ class Addresses:
         """Return the host's current IP address."""
         return _ip(name, self._moves.get(name, 0))
 
-    def finds(self, one: "Port", other: "Port") -> bool:
+    def knows_address(self, one: "NetworkPort", other: "NetworkPort") -> bool:
         """Return whether the host `one` knows a current address of the host `other`."""
-        record = one.book.get(other.address, RecordKind.PEERS)
-        said = record.endpoints if record else ()
-        here = {f"{self.ip(other.name)}:{PORT}"}
+        record = one.address_book.get(other.address, RecordKind.PEERS)
+        advertised = record.endpoints if record else ()
+        actual_endpoints = {f"{self.ip(other.name)}:{PORT}"}
         if other.name in self._named:
-            here.add(self.listed(other.name))
-        return not here.isdisjoint((self.listed(other.name), *said))
+            actual_endpoints.add(self.listed_endpoint(other.name))
+        return not actual_endpoints.isdisjoint(
+            (self.listed_endpoint(other.name), *advertised)
+        )
 
-    def info(self, one: "Port", other: "Port") -> PeerInfo:
+    def peer_info(self, one: "NetworkPort", other: "NetworkPort") -> PeerInfo:
         """Return how the host `one` sees its connection to the host `other`."""
         ip, is_inbound = self.ip(other.name), other.name not in one.dialled
         endpoint = ip if is_inbound else f"{ip}:{PORT}"
         height = one.heights.get(other.address, 0)
-        return PeerInfo(other.address, endpoint, is_inbound, height, NEWEST_WIRE)
+        return PeerInfo(
+            other.address, endpoint, is_inbound, height, LATEST_WIRE_VERSION
+        )
 
 
 def _ip(name: str, moves: int) -> str:
-    return f"10.{len(name)}.{moves}.{NAMES.index(name[0]) + 1}"
+    return f"10.{len(name)}.{moves}.{HOST_NAMES.index(name[0]) + 1}"

@@ -23,7 +23,7 @@ Ts = TypeVarTuple("Ts")
 OWNER: ContextVar[str] = ContextVar("OWNER", default="")
 """The name of the host that owns a callback; "" for the simulation itself."""
 
-START_S = 1_800_000_000
+START_TIME_S = 1_800_000_000
 """The Unix time at which every simulation starts."""
 
 
@@ -65,7 +65,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         self._timers: list[tuple[float, int, partial[object]]] = []
         self._next_timer = count().__next__
         self._ready: list[partial[object]] = []
-        self._held: dict[str, list[partial[object]]] = {}
+        self._paused_callbacks: dict[str, list[partial[object]]] = {}
         """The callbacks that are held back for each paused process."""
         self.set_debug(False)
         # These methods are called very often, so replace them with `partial` objects,
@@ -84,19 +84,19 @@ class VirtualLoop(base_events.BaseEventLoop):
 
     def is_paused(self, owner: str) -> bool:
         """Return whether the process `owner` is paused."""
-        return owner in self._held
+        return owner in self._paused_callbacks
 
     def pause(self, owner: str) -> None:
         """Hold back the callbacks of the process `owner` until `resume` is called."""
-        self._held.setdefault(owner, [])
+        self._paused_callbacks.setdefault(owner, [])
 
     def resume(self, owner: str) -> None:
         """Resume a paused process, starting with its held callbacks in order."""
-        self._ready.extend(self._held.pop(owner, []))
+        self._ready.extend(self._paused_callbacks.pop(owner, []))
 
     def resume_all(self) -> None:
         """Resume every paused process."""
-        for owner in list(self._held):
+        for owner in list(self._paused_callbacks):
             self.resume(owner)
 
     def call_soon(
@@ -134,7 +134,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         heapq.heappush(self._timers, (when, self._next_timer(), timer))
         return timer  # type: ignore[return-value]
 
-    def ring(self, when: float, call: partial[object]) -> None:
+    def schedule_fast(self, when: float, call: partial[object]) -> None:
         """Schedule `call` at the time `when`. This is faster than `call_at`, but the
         call cannot be cancelled.
 
@@ -144,10 +144,10 @@ class VirtualLoop(base_events.BaseEventLoop):
 
     def _run_once(self) -> None:
         """Run callbacks until the loop stops, advancing time when none is ready."""
-        timers, held, pop = self._timers, self._held, heapq.heappop
+        timers, deferred, pop = self._timers, self._paused_callbacks, heapq.heappop
         while not self._stopping:  # type: ignore[attr-defined]
-            turn, self._ready = self._ready, []
-            if not turn:
+            batch, self._ready = self._ready, []
+            if not batch:
                 if not timers:
                     raise Deadlock(
                         "deadlock: every task is waiting and no timer is set"
@@ -156,10 +156,10 @@ class VirtualLoop(base_events.BaseEventLoop):
                     self._now_s = timers[0][0]
             now_s = self._now_s
             while timers and timers[0][0] <= now_s:
-                turn.append(pop(timers)[2])
-            for call in turn:
-                if held and (owner := _owner_of(call)) in held:
-                    held[owner].append(call)
+                batch.append(pop(timers)[2])
+            for call in batch:
+                if deferred and (owner := _owner_of(call)) in deferred:
+                    deferred[owner].append(call)
                     continue
                 try:
                     call()
@@ -168,8 +168,10 @@ class VirtualLoop(base_events.BaseEventLoop):
                 # Like asyncio's own loop, catch every other exception. That includes
                 # PowerLost, which a simulated power cut raises.
                 except BaseException as error:
-                    at = traceback.extract_tb(error.__traceback__)[-1]
-                    self.failures.append(f"{error!r} in {at.name}, line {at.lineno}")
+                    frame = traceback.extract_tb(error.__traceback__)[-1]
+                    self.failures.append(
+                        f"{error!r} in {frame.name}, line {frame.lineno}"
+                    )
 
     def _process_events(self, _: list[object]) -> None:
         """Do nothing; a simulation has no I/O events."""
@@ -199,21 +201,21 @@ class NodeClock:
 
     def wall_s(self) -> int:
         """Return the Unix time, which drifts and may jump."""
-        return START_S + self.ahead_s + int(self._loop.time() * self.rate + 1e-9)
+        return START_TIME_S + self.ahead_s + int(self._loop.time() * self.rate + 1e-9)
 
 
-class Lane:
+class SimulatedWorker:
     """A simulated worker thread (`node.driver.ports.Offload`).
 
     Jobs run one at a time. Each job waits for a simulated latency and then runs
-    instantly. When the host crashes, `cut` is called and no more jobs run.
+    instantly. When the host crashes, `cancel_all` is called and no more jobs run.
     """
 
     def __init__(self, loop: VirtualLoop, latency_s: Callable[[], float]) -> None:
         self._loop = loop
         self._latency_s = latency_s
         self._lock = asyncio.Lock()
-        self._is_cut = False
+        self._is_cancelled = False
         self.duration_s: Callable[[], float] = float
         """Returns how long the job that has just run keeps the thread busy."""
 
@@ -221,36 +223,36 @@ class Lane:
         """Queue `work` and return an awaitable for its result."""
         return self._run(work)
 
-    def cut(self) -> None:
+    def cancel_all(self) -> None:
         """Cancel all queued and future jobs."""
-        self._is_cut = True
+        self._is_cancelled = True
 
     async def _run(self, work: Callable[[], T]) -> T:
-        self._check()
+        self._check_cancelled()
         await self._lock.acquire()
         try:
             if wait_s := self._latency_s():
                 await self._sleep(wait_s)
-            self._check()
+            self._check_cancelled()
             try:
                 return work()
             finally:
                 if busy_s := self.duration_s():
                     await self._sleep(busy_s)
-                    self._check()
+                    self._check_cancelled()
         finally:
             self._lock.release()
 
     def _sleep(self, seconds: float) -> asyncio.Future[None]:
         passed = self._loop.create_future()
-        self._loop.call_later(seconds, _finish, passed)
+        self._loop.call_later(seconds, _resolve_future, passed)
         return passed
 
-    def _check(self) -> None:
-        if self._is_cut:
+    def _check_cancelled(self) -> None:
+        if self._is_cancelled:
             raise asyncio.CancelledError
 
 
-def _finish(passed: asyncio.Future[None]) -> None:
+def _resolve_future(passed: asyncio.Future[None]) -> None:
     if not passed.done():
         passed.set_result(None)

@@ -10,40 +10,40 @@ from hypothesis import strategies as st
 
 from chandlery.bench.analysis.advice import (
     Advice,
-    Case,
-    Death,
-    Standing,
-    Unfit,
+    AdviceKind,
+    Disqualification,
+    FailureSeverity,
+    TargetSummary,
     advise,
 )
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.report.answer import advice_of, answer
-from chandlery.bench.results.folder import WHOLE, read_json, write_json
+from chandlery.bench.report.answer import advice_for_run, opening_summary
+from chandlery.bench.results.folder import TRIAL_FILE, read_json, write_json
 from tests.bench.made_run import add_target, descriptor, make_run
 from tests.common.wording import mentions
 
 FIGURES = st.lists(st.floats(1, 1000), min_size=1, max_size=8).map(tuple)
 WORLDS = st.sampled_from([(False, False), (True, False), (True, True)])
 SHOPS = st.builds(
-    lambda world, unfit, death, waits, cpu: Standing(
+    lambda world, unfit, death, waits, cpu: TargetSummary(
         "", *world, False, unfit, death, waits, cpu
     ),
     WORLDS,
-    st.none() | st.sampled_from(Unfit),
-    st.none() | st.sampled_from(Death),
+    st.none() | st.sampled_from(Disqualification),
+    st.none() | st.sampled_from(FailureSeverity),
     FIGURES,
     FIGURES,
 )
 RUNS = st.lists(SHOPS, min_size=1, max_size=5).map(
     lambda shops: [
-        Standing(
+        TargetSummary(
             f"shop {number}",
             shop.is_chain,
-            shop.survives_a_liar,
+            shop.tolerates_byzantine,
             shop.is_verified,
-            shop.unfit,
-            shop.death,
-            shop.waits_ms,
+            shop.disqualification,
+            shop.failure_severity,
+            shop.latencies_ms,
             shop.cpu_ms,
         )
         for number, shop in enumerate(shops)
@@ -52,13 +52,15 @@ RUNS = st.lists(SHOPS, min_size=1, max_size=5).map(
 
 
 def named(advice: Advice) -> set[str]:
-    return {*advice.trusting.names, *advice.shared.names}
+    return {*advice.for_trusted_operator.names, *advice.for_shared_control.names}
 
 
 @settings(max_examples=300, deadline=None)
 @given(RUNS, st.randoms(use_true_random=False))
 @pytest.mark.slow
-def test_no_order_of_the_targets_counts(run: list[Standing], random: object) -> None:
+def test_advice_does_not_depend_on_target_order(
+    run: list[TargetSummary], random: object
+) -> None:
     turned = [*run]
     random.shuffle(turned)  # type: ignore[attr-defined]
     assert advise(turned) == advise(run)
@@ -67,43 +69,53 @@ def test_no_order_of_the_targets_counts(run: list[Standing], random: object) -> 
 @settings(max_examples=300, deadline=None)
 @given(RUNS)
 @pytest.mark.slow
-def test_only_who_is_fit_is_named_and_somebody_is_where_one_is(
-    run: list[Standing],
+def test_advice_names_only_eligible_targets_and_at_least_one(
+    run: list[TargetSummary],
 ) -> None:
     advice = advise(run)
-    fit = {one.name for one in run if one.unfit is None}
+    fit = {one.name for one in run if one.disqualification is None}
     assert named(advice) <= fit
     assert bool(named(advice)) is bool(fit)
-    safe = {one.name for one in run if one.survives_a_liar}
-    assert {*advice.shared.names} <= safe
-    if advice.case is Case.NONE_HELD:
-        assert {one.unfit for one in run} == {Unfit.MISSED}
-    if advice.case in (Case.NO_CHAIN, Case.BY_TRUST):
-        assert not {*advice.trusting.names} & safe
+    safe = {one.name for one in run if one.tolerates_byzantine}
+    assert {*advice.for_shared_control.names} <= safe
+    if advice.case is AdviceKind.NONE_HELD:
+        assert {one.disqualification for one in run} == {Disqualification.MISSED}
+    if advice.case in (AdviceKind.NO_CHAIN, AdviceKind.BY_TRUST):
+        assert not {*advice.for_trusted_operator.names} & safe
 
 
 @pytest.mark.parametrize(("wait_ms", "untold"), [(1.0, ("server",)), (100.0, ())])
-def test_nobody_wins_by_a_death_that_was_not_measured(
+def test_unmeasured_failure_prevents_a_recommendation(
     wait_ms: float, untold: tuple[str, ...]
 ) -> None:
-    server = Standing("server", False, waits_ms=(wait_ms,), is_death_invalid=True)
-    copies = Standing("copies", False, death=Death.TURNS_AWAY, waits_ms=(10.0,))
+    server = TargetSummary(
+        "server", False, latencies_ms=(wait_ms,), are_fault_trials_invalid=True
+    )
+    copies = TargetSummary(
+        "copies",
+        False,
+        failure_severity=FailureSeverity.TURNS_AWAY,
+        latencies_ms=(10.0,),
+    )
     advice = advise([server, copies])
-    assert (advice.untold, advice.case is Case.UNTOLD) == (untold, bool(untold))
+    assert (advice.unmeasured, advice.case is AdviceKind.UNTOLD) == (
+        untold,
+        bool(untold),
+    )
 
 
 @pytest.mark.slow
-def test_a_death_in_an_invalid_trial_leaves_the_answer_open(tmp_path: Path) -> None:
+def test_fault_in_an_invalid_trial_prevents_a_recommendation(tmp_path: Path) -> None:
     run = make_run(tmp_path)
     first = run.path / "targets/single/trial-1"
     calm = {"repetition": 2, "with_fault": False}
     add_target(run, descriptor("central", "single", ["server"]), 10.0, 0.0, 2, calm)
-    (run.trial("single", 2) / "events.jsonl").unlink()
-    assert advice_of(analyse_run(run)).case is not Case.UNTOLD
-    facts = read_json(first / WHOLE)
+    (run.trial_folder("single", 2) / "events.jsonl").unlink()
+    assert advice_for_run(analyse_run(run)).case is not AdviceKind.UNTOLD
+    facts = read_json(first / TRIAL_FILE)
     facts["load"]["dropped"] = 10_000
-    write_json(first / WHOLE, facts)
+    write_json(first / TRIAL_FILE, facts)
     result = analyse_run(run)
-    advice = advice_of(result)
-    assert (advice.case, advice.untold) == (Case.UNTOLD, ("single",))
-    assert mentions(answer(result)[0], "valid trials of single")
+    advice = advice_for_run(result)
+    assert (advice.case, advice.unmeasured) == (AdviceKind.UNTOLD, ("single",))
+    assert mentions(opening_summary(result)[0], "valid trials of single")

@@ -6,21 +6,21 @@ import pytest
 
 from chandlery.bench.analysis.cost import (
     COST_FILE,
-    SHIPPED,
+    DEFAULT_PRICES_PATH,
     CostResult,
-    Demand,
     Prices,
-    Usage,
-    as_json,
-    blocks_of_run,
-    demand_of,
-    lines,
+    ResourceUsage,
+    TargetDemand,
+    compute_demand,
+    compute_order_cost,
+    cost_as_json,
+    cost_report_blocks,
+    format_costs,
+    load_costs,
     load_prices,
     parse_prices,
-    price_of,
-    read,
-    save,
-    used,
+    save_costs,
+    usage_between,
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.document import as_html
@@ -29,8 +29,8 @@ from tests.common.wording import mentions
 PRICES = Prices("EUR", {"default": 0.36, "database": 0.72}, 0.36, 2.0, 4.0, 2, "")
 
 
-def usage(role: str, seconds: float, cpu_s: float, **more: float) -> Usage:
-    return Usage(
+def usage(role: str, seconds: float, cpu_s: float, **more: float) -> ResourceUsage:
+    return ResourceUsage(
         role,
         seconds,
         cpu_s,
@@ -40,7 +40,7 @@ def usage(role: str, seconds: float, cpu_s: float, **more: float) -> Usage:
     )
 
 
-def demand() -> Demand:
+def demand() -> TargetDemand:
     """Return the demand of 100 orders in 20 s: 5 ms each on the web server, and 20 ms
     each on a database that idles at a tenth of a core.
     """
@@ -49,7 +49,7 @@ def demand() -> Demand:
         "db": usage("database", 20.0, 4.0, written=2e6, sent=1e6, fsyncs=150),
     }
     rest = {"app1": usage("web", 10.0, 0.0), "db": usage("database", 10.0, 1.0)}
-    found = demand_of(loaded, rest, 100)
+    found = compute_demand(loaded, rest, 100)
     assert found is not None
     return found
 
@@ -59,23 +59,25 @@ def sample(at_s: int, **counters: float | None) -> dict[str, object]:
     return {"at_ns": at_s * 10**9, "components": [component]}
 
 
-def test_what_was_used_is_the_difference_of_two_samples() -> None:
+def test_resource_usage_is_the_difference_between_two_samples() -> None:
     before = sample(1, cpu_seconds=1.5, write_bytes=100, sent_bytes=10, fsyncs=3)
     after = sample(5, cpu_seconds=2.0, write_bytes=400, sent_bytes=60, fsyncs=10)
-    assert used(before, after) == {"a": Usage("web", 4.0, 0.5, 300, 50, 7)}
+    assert usage_between(before, after) == {
+        "a": ResourceUsage("web", 4.0, 0.5, 300, 50, 7)
+    }
 
 
-def test_what_was_not_counted_is_not_zero() -> None:
+def test_unmeasured_counters_are_none_instead_of_zero() -> None:
     before = sample(1, cpu_seconds=0.0, write_bytes=0, fsyncs=None)
-    found = used(before, sample(2, cpu_seconds=1.0, write_bytes=0, fsyncs=5))
+    found = usage_between(before, sample(2, cpu_seconds=1.0, write_bytes=0, fsyncs=5))
     assert (found["a"].sent_bytes, found["a"].fsyncs) == (None, None)
-    charged = demand_of(found, found, 10)
+    charged = compute_demand(found, found, 10)
     assert charged is not None
     assert charged.total("sent_bytes_per_order") is None
     assert charged.total("cpu_s_per_order") == pytest.approx(0.1)
 
 
-def test_an_order_is_charged_with_what_it_adds_to_rest() -> None:
+def test_demand_per_order_excludes_idle_cpu_use() -> None:
     app, database = demand().components
     assert app.demand_s == pytest.approx(0.005)
     assert database.cpu_s_per_order == pytest.approx(0.04)
@@ -85,12 +87,12 @@ def test_an_order_is_charged_with_what_it_adds_to_rest() -> None:
     assert demand().orders_per_s == pytest.approx(5.0)
 
 
-def test_without_an_order_nothing_is_said() -> None:
-    assert demand_of({"a": usage("web", 1.0, 1.0)}, {}, 0) is None
+def test_demand_is_none_without_completed_orders() -> None:
+    assert compute_demand({"a": usage("web", 1.0, 1.0)}, {}, 0) is None
 
 
-def test_prices_are_applied_as_declared() -> None:
-    price = price_of(demand(), PRICES)
+def test_order_cost_follows_the_price_list() -> None:
+    price = compute_order_cost(demand(), PRICES)
     assert price.machines_per_hour == pytest.approx(1.08)
     # 45 ms of CPU at 0.36 an hour, 20 kB sent at 2 a GB, 20 kB written at 4 a GB.
     used = 0.045 * 0.36 / 3600 + 20_000 * 2e-9 + 20_000 * 4e-9
@@ -100,16 +102,16 @@ def test_prices_are_applied_as_declared() -> None:
 
 
 def test_the_retired_machine_table_is_still_accepted() -> None:
-    text = SHIPPED.read_text() + "[machine]\ncores = 8\n"
+    text = DEFAULT_PRICES_PATH.read_text() + "[machine]\ncores = 8\n"
     assert parse_prices(text, "prices.toml").cores == 8
     with pytest.raises(BenchError, match=r"whole number.* 2\.5"):
         parse_prices(text.replace("cores = 8", "cores = 2.5"), "prices.toml")
 
 
-def test_the_shipped_list_is_an_example_and_is_valid() -> None:
+def test_default_price_list_is_valid_and_labelled_as_example() -> None:
     prices = load_prices(None)
-    assert prices.hour_of("validator") == prices.machine_hour["validator"]
-    assert prices.hour_of("no such role") == prices.machine_hour["default"]
+    assert prices.hourly_price("validator") == prices.machine_hour["validator"]
+    assert prices.hourly_price("no such role") == prices.machine_hour["default"]
     assert "example" in prices.source.splitlines()[0]
 
 
@@ -123,14 +125,14 @@ def test_the_shipped_list_is_an_example_and_is_valid() -> None:
         (("[used]", "[used"), "TOML"),
     ],
 )
-def test_a_wrong_list_is_refused_by_field(
+def test_invalid_price_list_error_names_the_field(
     change: tuple[str, str], problem: str
 ) -> None:
     with pytest.raises(BenchError, match=problem):
-        parse_prices(SHIPPED.read_text().replace(*change), "prices.toml")
+        parse_prices(DEFAULT_PRICES_PATH.read_text().replace(*change), "prices.toml")
 
 
-LIST = SHIPPED.read_text()
+LIST = DEFAULT_PRICES_PATH.read_text()
 
 
 @pytest.mark.parametrize(
@@ -145,7 +147,7 @@ LIST = SHIPPED.read_text()
         ("dns = 0.01", "dns = 0.01\ndns = 0.02", "not valid TOML"),
     ],
 )
-def test_a_price_that_would_not_count_is_refused(
+def test_price_list_with_an_ineffective_price_is_rejected(
     tmp_path: Path, old: str, new: str, told: str
 ) -> None:
     assert old in LIST
@@ -155,12 +157,12 @@ def test_a_price_that_would_not_count_is_refused(
         load_prices(path)
 
 
-def test_a_list_that_was_kept_with_a_run_may_name_what_is_no_more() -> None:
+def test_stored_price_list_may_contain_retired_roles() -> None:
     kept = LIST.replace("dns =", "queue =")
-    assert parse_prices(kept, "the run's price list").hour_of("queue") == 0.01
+    assert parse_prices(kept, "the run's price list").hourly_price("queue") == 0.01
 
 
-def test_a_list_is_read_as_an_editor_saves_it(tmp_path: Path) -> None:
+def test_price_list_saved_by_a_text_editor_is_loaded(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
     path.write_bytes(LIST.replace("\n", "\r\n").encode("utf-8-sig"))
     assert load_prices(path).source == LIST
@@ -174,39 +176,44 @@ def result(**changes: object) -> CostResult:
     return CostResult(**facts)  # type: ignore[arg-type]
 
 
-def test_results_survive_their_file(tmp_path: Path) -> None:
+def test_cost_results_round_trip_through_their_file(tmp_path: Path) -> None:
     made = [result(not_measured={"fsyncs": "needs root"}), result(demand=None)]
-    save(tmp_path / COST_FILE, made, "the list")
-    assert read(tmp_path / COST_FILE) == (made, "the list")
+    save_costs(tmp_path / COST_FILE, made, "the list")
+    assert load_costs(tmp_path / COST_FILE) == (made, "the list")
 
 
-def test_the_costs_have_a_total_and_project_no_capacity() -> None:
-    text = "\n".join(lines(result(), load_prices(None)))
+def test_cost_table_has_a_total_and_no_capacity_projection() -> None:
+    text = "\n".join(format_costs(result(), load_prices(None)))
     assert "at most" not in text
     assert "100 place_order" in text
     assert any(line.split()[:2] == ["all", "45"] for line in text.splitlines())
 
 
-def test_what_was_not_measured_is_named() -> None:
+def test_cost_output_names_unmeasured_counters_with_the_reason() -> None:
     text = "\n".join(
-        lines(result(not_measured={"fsyncs": "it needs root"}), load_prices(None))
+        format_costs(
+            result(not_measured={"fsyncs": "it needs root"}), load_prices(None)
+        )
     )
     assert mentions(text, "not measured", "fsyncs", "it needs root")
 
 
-def test_a_missing_target_is_named() -> None:
+def test_cost_output_gives_the_reason_for_an_unmeasured_target() -> None:
     gone = result(demand=None, missing="no nginx")
-    assert lines(gone, load_prices(None)) == ["single", "  not measured: no nginx"]
-    assert as_json(gone, load_prices(None))["missing"] == "no nginx"
+    assert format_costs(gone, load_prices(None)) == [
+        "single",
+        "  not measured: no nginx",
+    ]
+    assert cost_as_json(gone, load_prices(None))["missing"] == "no nginx"
 
 
-def test_a_report_shows_what_its_folder_holds(tmp_path: Path) -> None:
-    assert as_html(blocks_of_run(tmp_path)) == ""
+def test_report_shows_the_costs_stored_in_the_run_folder(tmp_path: Path) -> None:
+    assert as_html(cost_report_blocks(tmp_path)) == ""
     prices = load_prices(None)
-    save(
+    save_costs(
         tmp_path / COST_FILE, [result(target="<x>"), result(demand=None)], prices.source
     )
-    html = as_html(blocks_of_run(tmp_path))
+    html = as_html(cost_report_blocks(tmp_path))
     assert "&lt;x&gt;" in html
     assert "<x>" not in html
     assert "example price list" in html
@@ -215,14 +222,14 @@ def test_a_report_shows_what_its_folder_holds(tmp_path: Path) -> None:
 
 def test_another_price_list_changes_the_report(tmp_path: Path) -> None:
     prices = load_prices(None)
-    save(tmp_path / COST_FILE, [result()], prices.source)
-    before = as_html(blocks_of_run(tmp_path))
+    save_costs(tmp_path / COST_FILE, [result()], prices.source)
+    before = as_html(cost_report_blocks(tmp_path))
     dear = prices.source.replace("database = 0.12", "database = 12")
-    save(tmp_path / COST_FILE, [result()], dear)
-    assert as_html(blocks_of_run(tmp_path)) != before
+    save_costs(tmp_path / COST_FILE, [result()], dear)
+    assert as_html(cost_report_blocks(tmp_path)) != before
 
 
 def test_a_file_without_costs_is_an_error(tmp_path: Path) -> None:
     (tmp_path / COST_FILE).write_text("{}")
     with pytest.raises(BenchError, match="no costs"):
-        read(tmp_path / COST_FILE)
+        load_costs(tmp_path / COST_FILE)

@@ -47,7 +47,7 @@ def after_one(*records: Record) -> CustomerImpact:
     return found
 
 
-def test_an_outage_lasts_while_anybody_is_blocked() -> None:
+def test_outage_lasts_while_any_buyer_is_blocked() -> None:
     # The shop is down from 10 s to 18 s, and all waiting orders complete at 18 s.
     found = after_one(step(5, 0.1), *(step(10 + n, 8 - n) for n in range(8)))
     assert (found.buyers, found.left, found.bought) == (8, 0, 8)
@@ -57,7 +57,7 @@ def test_an_outage_lasts_while_anybody_is_blocked() -> None:
     assert found.patience_of_who_left_ms is None
 
 
-def test_who_leaves_at_the_catalogue_came_to_buy_and_has_left() -> None:
+def test_buyer_who_gives_up_at_the_catalogue_counts_as_abandoned() -> None:
     found = after_one(
         step(11, 10, "failed", "browse"),
         step(12, 10, "unknown"),
@@ -71,20 +71,18 @@ def test_who_leaves_at_the_catalogue_came_to_buy_and_has_left() -> None:
     assert found.patience_of_who_left_ms == 10_000
 
 
-def test_nobody_is_blocked_by_a_death_that_nobody_notices() -> None:
+def test_fault_without_slow_orders_blocks_no_buyer() -> None:
     found = after_one(step(9.9, 0.2), step(11, 0.1))
     assert (found.buyers, found.blocked, found.blocked_s) == (2, 0, 0)
     assert found.blocked_to_s is None
     assert found.longest_wait_ms == pytest.approx(200)
 
 
-def test_a_wait_that_began_before_the_death_is_charged_to_it_from_the_death_on() -> (
-    None
-):
+def test_wait_that_began_before_the_fault_counts_from_the_fault() -> None:
     assert after_one(step(8, 7)).blocked_s == 5
 
 
-def test_each_of_several_deaths_has_its_own_people() -> None:
+def test_each_of_several_faults_counts_its_own_buyers() -> None:
     records = [step(10, 4), step(11, 3.5), step(30, 10, "failed"), step(50, 0.1)]
     first, second, third = customer_impacts(records, QUICK, [30.0, 10.0, 45.0])
     assert [d.at_s for d in (first, second, third)] == [10, 30, 45]
@@ -92,7 +90,7 @@ def test_each_of_several_deaths_has_its_own_people() -> None:
     assert [d.left for d in (first, second, third)] == [0, 1, 0]
 
 
-def test_a_second_death_is_not_charged_with_who_was_blocked_by_the_first() -> None:
+def test_second_fault_excludes_buyers_blocked_by_the_first() -> None:
     # Both arrived before the second failure, but only one had waited too long by then.
     records = [step(11, 10, "failed"), step(14, 10, "failed")]
     first, second = customer_impacts(records, QUICK, [10.0, 16.0])
@@ -100,13 +98,13 @@ def test_a_second_death_is_not_charged_with_who_was_blocked_by_the_first() -> No
     assert (first.blocked_s, second.blocked_s) == (10, 8)
 
 
-def test_whom_the_end_of_the_run_cut_short_says_nothing() -> None:
+def test_buyer_interrupted_by_the_end_of_the_run_is_ignored() -> None:
     record = step(11, 5, "unknown")
     attempts = (Attempt(11 * S, 16 * S, "unknown", INTERRUPTED),)
     assert after_one(dataclasses.replace(record, attempts=attempts)).buyers == 0
 
 
-def test_records_of_earlier_releases_count_by_their_orders() -> None:
+def test_records_of_earlier_releases_identify_buyers_by_their_orders() -> None:
     found = after_one(
         step(11, 10, "failed", "browse", visit=""), step(12, 10, "failed", visit="")
     )

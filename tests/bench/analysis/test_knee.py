@@ -8,17 +8,17 @@ import pytest
 
 from chandlery.bench.analysis.sweep import (
     ProbeResult,
-    Tried,
-    backlog_ends,
+    RateOutcome,
+    backlog_at_start_and_end,
+    decided_rates,
     judge_probe,
-    knee_of,
-    next_rate,
-    rate_after,
-    settled_rates,
+    max_sustained_rate,
+    next_probe_rate,
+    next_untried_rate,
 )
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.workload.reading import find_scenario, load_scenario
-from chandlery.bench.workload.scenario import KneeSearch
+from chandlery.bench.workload.scenario import SweepSettings
 from tests.bench.made_run import record
 from tests.common.wording import mentions
 
@@ -62,7 +62,7 @@ def probe(
     return judge_probe(raw, scenario, 1)
 
 
-def test_a_rate_that_is_served_in_time_is_sustained() -> None:
+def test_rate_served_within_the_slo_is_sustained() -> None:
     found = probe(lambda at_s: 200.0)
     assert found.sustained
     assert found.offered_orders_per_s == pytest.approx(40)
@@ -81,7 +81,7 @@ def test_one_refused_order_in_a_thousand_is_allowed_and_two_are_not() -> None:
     assert mentions(reason, "1198 of 1200", "acknowledged")
 
 
-def test_a_percentile_beyond_the_objective_is_refused() -> None:
+def test_probe_fails_when_latency_percentile_exceeds_the_slo() -> None:
     found = probe(lambda at_s: 1200.0 if int(at_s * 40) % 50 == 0 else 200.0)
     assert found.reasons == ["p99 1200 ms, beyond 1000 ms"]
 
@@ -107,7 +107,7 @@ def test_orders_still_queued_at_the_end_do_not_count_as_throughput() -> None:
     assert found.orders_per_s == pytest.approx(40 / 1.025, rel=0.01)
 
 
-def test_too_few_orders_carry_no_verdict() -> None:
+def test_probe_with_too_few_orders_for_its_percentile_fails() -> None:
     raw_few = probe(lambda at_s: 200.0, given_up_s=None)
     assert raw_few.sustained
     strict = dataclasses.replace(STANDARD.objective, order_quantile=0.999)
@@ -118,36 +118,36 @@ def test_too_few_orders_carry_no_verdict() -> None:
     assert any(mentions(reason, "too few", "p99.9") for reason in found.reasons)
 
 
-def test_a_probe_that_was_given_up_is_refused_and_says_when() -> None:
+def test_aborted_probe_fails_and_reports_the_abort_time() -> None:
     found = probe(lambda at_s: 3000.0, given_up_s=9.0)
     assert found.reasons[0].startswith("given up after 9 s")
 
 
-def test_a_refusal_counts_only_if_the_generator_is_not_to_blame() -> None:
+def test_failed_probe_counts_only_if_the_generator_kept_up() -> None:
     late = probe(lambda at_s: 1200.0, lag_us=900_000)
     fine = probe(lambda at_s: 200.0, lag_us=900_000)
     assert (late.sustained, late.is_valid) == (False, False)
     assert (fine.sustained, fine.is_valid) == (True, True)
-    assert settled_rates([late, late, fine]) == [Tried(RATE, True)]
-    assert settled_rates([late, late]) == []
+    assert decided_rates([late, late, fine]) == [RateOutcome(RATE, True)]
+    assert decided_rates([late, late]) == []
 
 
-def test_the_majority_of_its_probes_decides_a_rate() -> None:
+def test_rate_is_decided_by_the_majority_of_its_probes() -> None:
     late, fine = probe(lambda at_s: 1200.0), probe(lambda at_s: 200.0)
     for unsettled in ([late], [fine], [late, fine]):
-        assert settled_rates(unsettled, 3) == []
-    assert settled_rates([late, fine]) == []
-    assert settled_rates([late, late], 3) == [Tried(RATE, False)]
-    assert settled_rates([fine, fine], 3) == [Tried(RATE, True)]
-    assert settled_rates([fine, late, late], 3) == [Tried(RATE, False)]
-    assert settled_rates([late, fine, fine], 3) == [Tried(RATE, True)]
+        assert decided_rates(unsettled, 3) == []
+    assert decided_rates([late, fine]) == []
+    assert decided_rates([late, late], 3) == [RateOutcome(RATE, False)]
+    assert decided_rates([fine, fine], 3) == [RateOutcome(RATE, True)]
+    assert decided_rates([fine, late, late], 3) == [RateOutcome(RATE, False)]
+    assert decided_rates([late, fine, fine], 3) == [RateOutcome(RATE, True)]
 
 
-def test_a_miss_is_confirmed_even_without_repeats() -> None:
-    once = dataclasses.replace(STANDARD, knee=KneeSearch(RATE, RATE, probes_max=1))
+def test_failed_rate_is_probed_again_even_without_repeats() -> None:
+    once = dataclasses.replace(STANDARD, knee=SweepSettings(RATE, RATE, probes_max=1))
     late, fine = probe(lambda at_s: 1200.0), probe(lambda at_s: 200.0)
-    assert rate_after(once, [late]) == rate_after(once, [late, fine]) == RATE
-    assert rate_after(once, [late, late]) is rate_after(once, [fine]) is None
+    assert next_probe_rate(once, [late]) == next_probe_rate(once, [late, fine]) == RATE
+    assert next_probe_rate(once, [late, late]) is next_probe_rate(once, [fine]) is None
 
 
 def test_a_rate_that_the_generator_did_not_deliver_is_not_sustained() -> None:
@@ -155,67 +155,65 @@ def test_a_rate_that_the_generator_did_not_deliver_is_not_sustained() -> None:
     assert (found.sustained, found.is_valid) == (False, False)
 
 
-def test_one_pause_is_no_overload_though_orders_pile_up_in_it() -> None:
+def test_single_stall_does_not_count_as_backlog_growth() -> None:
     def wait_ms(at_s: float) -> float:
         return 1000 * (25.02 - at_s) if 24.05 < at_s < 25 else 5.0
 
     assert probe(wait_ms).reasons == []
 
 
-def test_a_backlog_counts_what_has_begun_and_is_not_over() -> None:
+def test_backlog_counts_started_but_unfinished_operations() -> None:
     records = [record(n, 2500.0) for n in range(100)]  # one every 100 ms
-    first, last = backlog_ends(records, 3.0, 9.0)
+    first, last = backlog_at_start_and_end(records, 3.0, 9.0)
     assert (first, last) == pytest.approx((25, 25), abs=1)
 
 
-SEARCH = KneeSearch(10.0, 640.0, 1.25, 1.0, 30.0, 20)
+SEARCH = SweepSettings(10.0, 640.0, 1.25, 1.0, 30.0, 20)
 
 
-def search(limit: float, rule: KneeSearch = SEARCH) -> list[Tried]:
+def search(limit: float, rule: SweepSettings = SEARCH) -> list[RateOutcome]:
     """Return the rates tried against a target that sustains exactly `limit`."""
-    tried: list[Tried] = []
-    while (rate := next_rate(rule, tried)) is not None:
-        tried.append(Tried(rate, rate <= limit))
+    tried: list[RateOutcome] = []
+    while (rate := next_untried_rate(rule, tried)) is not None:
+        tried.append(RateOutcome(rate, rate <= limit))
     return tried
 
 
-def test_rates_double_and_then_halve_the_gap() -> None:
+def test_sweep_doubles_the_rate_and_then_bisects() -> None:
     rates = [t.sessions_per_s for t in search(100.0)]
     assert rates == [10, 20, 40, 80, 160, 120, 100]
 
 
 @pytest.mark.parametrize("limit", [1.3, 7.0, 10.0, 33.0, 99.0, 320.0, 639.0])
-def test_the_knee_is_a_rate_that_was_sustained_and_close_to_one_that_was_not(
+def test_sweep_brackets_the_capacity_within_its_resolution(
     limit: float,
 ) -> None:
     tried = search(limit)
-    knee = knee_of(tried)
+    knee = max_sustained_rate(tried)
     assert knee is not None
-    assert Tried(knee, True) in tried
+    assert RateOutcome(knee, True) in tried
     refused = min(t.sessions_per_s for t in tried if not t.sustained)
     assert knee <= limit < refused
     assert refused / knee <= SEARCH.resolution
 
 
-def test_a_target_that_carries_everything_has_the_maximum_for_its_knee() -> None:
+def test_sweep_ends_at_the_maximum_rate_if_every_rate_passes() -> None:
     tried = search(1e9)
-    assert knee_of(tried) == SEARCH.sessions_per_s_max
+    assert max_sustained_rate(tried) == SEARCH.sessions_per_s_max
     assert all(t.sustained for t in tried)
 
 
-def test_a_target_that_carries_nothing_has_no_knee_and_is_not_searched_for_ever() -> (
-    None
-):
+def test_sweep_terminates_without_result_if_every_rate_fails() -> None:
     tried = search(0.0)
-    assert knee_of(tried) is None
+    assert max_sustained_rate(tried) is None
     assert len(tried) == 5
 
 
-def test_a_rate_that_passed_by_chance_above_a_refused_one_is_no_knee() -> None:
-    tried = [Tried(10, True), Tried(20, False), Tried(40, True)]
-    assert knee_of(tried) == 10
+def test_rate_passing_above_a_failed_rate_is_not_the_maximum() -> None:
+    tried = [RateOutcome(10, True), RateOutcome(20, False), RateOutcome(40, True)]
+    assert max_sustained_rate(tried) == 10
 
 
 def test_the_number_of_probes_is_bounded() -> None:
-    rule = KneeSearch(10.0, 640.0, 1.01, 1.0, 30.0, 6)
+    rule = SweepSettings(10.0, 640.0, 1.01, 1.0, 30.0, 6)
     assert len(search(99.0, rule)) == 6

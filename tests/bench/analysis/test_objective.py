@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from chandlery.bench.analysis.objective import (
-    Failure,
-    failures_of,
-    is_own,
-    judge,
-    pauses_of,
-    reason_of,
+    FailureCount,
+    count_failures,
+    evaluate_slo,
+    failure_reason,
+    generator_stalls,
+    is_generator_failure,
 )
 from chandlery.bench.results.samples import Attempt, Record
 from chandlery.bench.workload.scenario import Objective
@@ -31,51 +31,51 @@ def failed(one: Record, error: str) -> Record:
     return replace(one, outcome="failed", attempts=(attempt,))
 
 
-def test_who_is_served_in_time_holds_it() -> None:
-    found = judge(ASKED, orders(), QUIET)
+def test_slo_is_met_when_all_orders_succeed_in_time() -> None:
+    found = evaluate_slo(ASKED, orders(), QUIET)
     assert found.held
     assert found.misses == ()
     assert found.orders.quantile_ms == pytest.approx(10)
 
 
-def test_refusals_miss_it_and_have_no_waiting_time() -> None:
-    found = judge(ASKED, [failed(one, "paused") for one in orders()], QUIET)
+def test_refused_orders_miss_the_slo_and_have_no_latency() -> None:
+    found = evaluate_slo(ASKED, [failed(one, "paused") for one in orders()], QUIET)
     assert found.held is False
     assert found.orders.quantile_ms is None
     assert found.misses[0] == "0 of 100 orders served"
 
 
-def test_one_order_in_ten_too_late_misses_it_and_one_in_fifty_does_not() -> None:
+def test_slo_is_missed_with_10_percent_late_orders_but_not_2() -> None:
     late = {ms: orders(90) + orders(100, ms)[90:] for ms in (2900.0, 3100.0)}
-    assert judge(ASKED, late[2900.0], QUIET).held
-    assert judge(ASKED, late[3100.0], QUIET).held is False
-    assert judge(ASKED, orders(98) + orders(100, 3100.0)[98:], QUIET).held
+    assert evaluate_slo(ASKED, late[2900.0], QUIET).held
+    assert evaluate_slo(ASKED, late[3100.0], QUIET).held is False
+    assert evaluate_slo(ASKED, orders(98) + orders(100, 3100.0)[98:], QUIET).held
 
 
-def test_a_wait_in_the_catalogue_counts_though_every_order_was_quick() -> None:
+def test_slow_catalogue_read_misses_the_slo_despite_fast_orders() -> None:
     looks = [
         replace(one, operation="browse", reference=f"look {one.session}")
         for one in orders(90) + orders(100, 4000.0)[90:]
     ]
-    found = judge(ASKED, orders() + looks, QUIET)
+    found = evaluate_slo(ASKED, orders() + looks, QUIET)
     assert found.orders.quantile_ms == pytest.approx(10)
     (miss,) = found.misses
     assert mentions(miss, "p95", "4,000 ms", "step")
 
 
-def test_a_shop_whose_catalogue_is_shut_sold_nothing_and_misses_it() -> None:
+def test_failing_catalogue_reads_miss_the_slo_without_any_order() -> None:
     looks = [replace(failed(one, "http_500"), operation="browse") for one in orders()]
-    assert judge(ASKED, looks, QUIET).held is False
+    assert evaluate_slo(ASKED, looks, QUIET).held is False
 
 
-def test_what_the_generator_could_not_send_is_not_the_shops() -> None:
+def test_requests_the_generator_could_not_send_are_excluded_from_slo() -> None:
     mixed = orders(80) + [failed(one, FULL) for one in orders(100)[80:]]
-    found = judge(ASKED, mixed, QUIET)
+    found = evaluate_slo(ASKED, mixed, QUIET)
     assert found.held
     assert found.orders.count == 80
 
 
-def test_what_was_under_way_while_the_generator_stood_still_is_not_either() -> None:
+def test_requests_in_flight_during_a_generator_stall_are_excluded() -> None:
     """The generator stalls for 4 s of a 12 s baseline, which inflates the latencies."""
     late = [
         replace(one, final_ns=max(one.final_ns, int(7e9)))
@@ -83,14 +83,14 @@ def test_what_was_under_way_while_the_generator_stood_still_is_not_either() -> N
         else one
         for one in orders(70)
     ] + orders(120)[70:]
-    assert judge(ASKED, late, QUIET).held is False
+    assert evaluate_slo(ASKED, late, QUIET).held is False
     stalled = [{**QUIET[7], "lags_us": [4_000_000, 3_990_000, 200]}]
-    assert judge(ASKED, late, [*QUIET[:7], *stalled]).held
-    found = judge(ASKED, late[:80], [*QUIET[:7], *stalled])
+    assert evaluate_slo(ASKED, late, [*QUIET[:7], *stalled]).held
+    found = evaluate_slo(ASKED, late[:80], [*QUIET[:7], *stalled])
     assert found.held is None, "too little is left to judge by"
 
 
-def test_pauses_that_touch_are_one() -> None:
+def test_adjacent_generator_stalls_are_merged() -> None:
     stood = [
         {"second": second, "lags_us": [late_us]}
         for second, late_us in (
@@ -100,11 +100,14 @@ def test_pauses_that_touch_are_one() -> None:
             (20, 99_000),
         )
     ]
-    assert pauses_of(stood, 100.0) == [(2 * 10**9, 5 * 10**9), (85 * 10**8, 10**10)]
+    assert generator_stalls(stood, 100.0) == [
+        (2 * 10**9, 5 * 10**9),
+        (85 * 10**8, 10**10),
+    ]
 
 
-def test_nobody_came_is_no_verdict() -> None:
-    assert judge(ASKED, [], QUIET).held is None
+def test_slo_verdict_is_inconclusive_without_sessions() -> None:
+    assert evaluate_slo(ASKED, [], QUIET).held is None
 
 
 def unserved(number: int, error: str | None, outcome: str = "failed") -> Record:
@@ -141,17 +144,19 @@ def unserved(number: int, error: str | None, outcome: str = "failed") -> Record:
         (None, "no reason given", False),
     ],
 )
-def test_a_reason_is_told_in_words(error: str | None, reason: str, own: bool) -> None:
-    assert reason_of(unserved(1, error)) == reason
-    assert is_own(unserved(1, error)) is own
+def test_error_text_is_normalized_to_a_failure_reason(
+    error: str | None, reason: str, own: bool
+) -> None:
+    assert failure_reason(unserved(1, error)) == reason
+    assert is_generator_failure(unserved(1, error)) is own
 
 
-def test_failures_are_added_up_before_and_after_a_part_was_broken() -> None:
+def test_failures_are_counted_separately_before_and_after_the_fault() -> None:
     served = [record(number, 10.0) for number in range(5)]
     paused = [unserved(number, "paused") for number in (10, 11, 99)]
     late = [unserved(98, "timeout", "unknown")]
-    assert failures_of([*served, *late, *paused], 5.0) == [
-        Failure("place_order", "paused", 2, 1),
-        Failure("place_order", "timed out", 0, 1),
+    assert count_failures([*served, *late, *paused], 5.0) == [
+        FailureCount("place_order", "paused", 2, 1),
+        FailureCount("place_order", "timed out", 0, 1),
     ]
-    assert failures_of(paused, None) == [Failure("place_order", "paused", 3, 0)]
+    assert count_failures(paused, None) == [FailureCount("place_order", "paused", 3, 0)]

@@ -2,9 +2,9 @@
 
 import pytest
 
-from chandlery.bench.analysis.sweep import capacity_from, judge_probe
+from chandlery.bench.analysis.sweep import capacity_from_probes, judge_probe
 from chandlery.bench.analysis.trial import analyse_trial
-from chandlery.bench.analysis.validity import OBSERVER_LAG
+from chandlery.bench.analysis.validity import OBSERVER_LAG_CHECK
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from tests.bench.made_run import ORDERS_PER_S, SCENARIO, record
@@ -33,8 +33,8 @@ def test_a_trial_is_invalid_if_over_a_tenth_of_its_receipts_were_read_late(
 ) -> None:
     trial = analyse_trial(samples(10, *histograms), SCENARIO, 1)
     assert trial.is_valid is is_valid
-    for gate in (gate for gate in trial.gates if not gate.holds):
-        assert gate.name == OBSERVER_LAG
+    for gate in (gate for gate in trial.gates if not gate.passes):
+        assert gate.name == OBSERVER_LAG_CHECK
         assert "observer fell behind" in gate.sentence
 
 
@@ -45,5 +45,5 @@ def test_a_probe_that_missed_because_of_the_observer_is_no_upper_bound() -> None
     assert not slow.sustained
     behind = judge_probe(samples(9000, [[8000, 100]]), scenario, 1)
     assert not behind.is_valid
-    assert "observer fell behind" in behind.verdict
-    assert capacity_from([behind], 1.0) is None
+    assert "observer fell behind" in behind.outcome_text
+    assert capacity_from_probes([behind], 1.0) is None

@@ -3,7 +3,13 @@
 import dataclasses
 
 from chandlery.bench.analysis.orders import check_orders, run_checks
-from chandlery.bench.results.samples import Attempt, Audit, OrderFact, Record, Witness
+from chandlery.bench.results.samples import (
+    Attempt,
+    Audit,
+    Record,
+    ReplicaState,
+    StoredOrder,
+)
 from tests.common.wording import mentions
 
 
@@ -28,19 +34,19 @@ def placed(reference: str, outcome: str = "ok", amount: int | None = 200) -> Rec
     )
 
 
-def held(reference: str, **changes: object) -> OrderFact:
+def held(reference: str, **changes: object) -> StoredOrder:
     """Return the target's stored state of one order."""
-    fact = OrderFact("1", reference, 7, "paid", 200, 2)
+    fact = StoredOrder("1", reference, 7, "paid", 200, 2)
     return dataclasses.replace(fact, **changes)  # type: ignore[arg-type]
 
 
-def test_all_is_well_when_promises_and_orders_are_the_same() -> None:
+def test_audit_passes_when_stored_orders_match_acknowledged_orders() -> None:
     verdict = check_orders([placed("a"), placed("b")], [held("a"), held("b")])
     assert verdict.passes
     assert (verdict.acknowledged, verdict.there) == (2, 2)
 
 
-def test_an_acknowledged_order_that_is_not_there_is_lost() -> None:
+def test_acknowledged_order_missing_from_storage_is_lost() -> None:
     verdict = check_orders([placed("a"), placed("b")], [held("a")])
     assert verdict.lost == ("b",)
     assert not verdict.passes
@@ -52,28 +58,28 @@ def test_one_reference_with_two_orders_is_duplicated() -> None:
     assert not verdict.passes
 
 
-def test_an_order_that_nobody_placed_or_that_surely_failed_is_unexpected() -> None:
+def test_stored_order_that_was_never_placed_or_failed_is_unexpected() -> None:
     records = [placed("a"), placed("f", "failed")]
     verdict = check_orders(records, [held("a"), held("f"), held("x")])
     assert verdict.unexpected == ("f", "x")
     assert not verdict.passes
 
 
-def test_an_unknown_outcome_may_end_either_way() -> None:
+def test_order_with_unknown_outcome_passes_whether_stored_or_not() -> None:
     records = [placed("u", "unknown"), placed("v", "unknown")]
     verdict = check_orders(records, [held("u")])
     assert (verdict.recovered, verdict.unknown) == (("u",), ("v",))
     assert verdict.passes
 
 
-def test_another_amount_quantity_or_customer_is_an_altered_order() -> None:
+def test_order_with_different_amount_quantity_or_customer_is_altered() -> None:
     for change in ({"amount": 201}, {"quantity": 3}, {"customer": 8}):
         verdict = check_orders([placed("a")], [held("a", **change)])
         assert verdict.altered == ("a",), change
         assert not verdict.passes
 
 
-def test_other_operations_are_no_orders() -> None:
+def test_audit_ignores_operations_other_than_orders() -> None:
     browsing = dataclasses.replace(placed("z"), operation="browse")
     assert check_orders([browsing], []).passes
 
@@ -95,12 +101,12 @@ def test_money_and_stock_must_match_the_orders() -> None:
     assert failed(stock_lowest=-1) == ["stock matches orders"]
 
 
-def test_copies_that_disagree_are_found() -> None:
-    one, same = (Witness(name, 1, "block 9", "0xaa") for name in ("n1", "n2"))
+def test_audit_fails_when_replicas_disagree() -> None:
+    one, same = (ReplicaState(name, 1, "block 9", "0xaa") for name in ("n1", "n2"))
     other = dataclasses.replace(one, component="n3", digest="0xbb")
     assert failed(witnesses=(one, same)) == []
     assert failed(witnesses=(one, same, other)) == ["all copies agree"]
-    behind = Witness("n3", -1, "is behind, at block 4 of 9", "")
+    behind = ReplicaState("n3", -1, "is behind, at block 4 of 9", "")
     _, checks = run_checks([placed("a")], audit(witnesses=(one, same, behind)))
     agreeing, lagging = checks[-1].detail.split("; ")
     assert mentions(agreeing, "n1, n2", "1 order", "block 9", "0xaa")
@@ -108,12 +114,14 @@ def test_copies_that_disagree_are_found() -> None:
 
 
 def test_replicas_that_are_all_unreachable_do_not_agree() -> None:
-    silent = tuple(Witness(name, -1, "does not answer", "") for name in ("db1", "db2"))
+    silent = tuple(
+        ReplicaState(name, -1, "does not answer", "") for name in ("db1", "db2")
+    )
     assert failed(witnesses=silent) == ["all copies agree"]
     assert failed(witnesses=silent[:1]) == ["all copies agree"]
 
 
-def test_what_cannot_be_checked_is_neither_passed_nor_failed() -> None:
+def test_check_without_data_is_neither_passed_nor_failed() -> None:
     _, checks = run_checks([placed("a")], audit(held=None, stock_taken=None))
     assert [c.name for c in checks if c.passed is None] == [
         "money conserved",

@@ -5,31 +5,31 @@ from random import Random
 
 import pytest
 
-from chandlery.bench.analysis.outage import Wait, buyer_wait, measure_outage
+from chandlery.bench.analysis.outage import RequestWait, buyer_wait, measure_outage
 
 LIMIT_S = 1.0
 
 
-def figures(waits: list[Wait], fault_s: float, until_s: float = math.inf):
+def figures(waits: list[RequestWait], fault_s: float, until_s: float = math.inf):
     found = measure_outage(waits, fault_s, LIMIT_S, until_s)
     return pytest.approx(
         (found.outside_slo_s, found.last_affected_s, found.longest_stall_s)
     )
 
 
-def stalled(*stalls: tuple[float, float]) -> list[Wait]:
+def stalled(*stalls: tuple[float, float]) -> list[RequestWait]:
     """Return ten instant orders per second, of which those in a stall wait it out."""
     return [
-        Wait(at_s, next((b for a, b in stalls if a <= at_s < b), at_s), True)
+        RequestWait(at_s, next((b for a, b in stalls if a <= at_s < b), at_s), True)
         for at_s in (tenth / 10 for tenth in range(600))
     ]
 
 
-def test_repeated_stalls_add_up() -> None:
+def test_outage_is_the_sum_of_repeated_stalls() -> None:
     assert figures(stalled((10, 14), (22, 28), (40, 43)), 10) == (13, 33, 6)
 
 
-def test_a_stall_within_the_slo_is_no_outage_but_is_reported() -> None:
+def test_stall_within_the_slo_is_reported_but_not_an_outage() -> None:
     assert figures(stalled((10, 10.8)), 10) == (0, 0, 0.8)
 
 
@@ -37,18 +37,22 @@ def test_time_before_the_fault_is_not_counted() -> None:
     assert figures(stalled((2, 5), (8, 14)), 10) == (4, 4, 4)
 
 
-def test_immediate_refusals_are_an_outage_although_nobody_waits() -> None:
-    waits = [Wait(at_s, at_s, not 10 <= at_s <= 30) for at_s in range(60)]
+def test_immediate_refusals_count_as_an_outage() -> None:
+    waits = [RequestWait(at_s, at_s, not 10 <= at_s <= 30) for at_s in range(60)]
     assert figures(waits, 10) == (20, 20, 20)
 
 
 def test_failures_are_not_joined_across_a_time_without_buyers() -> None:
-    waits = [Wait(10, 11, False), Wait(40, 42, False), Wait(44, 44, True)]
+    waits = [
+        RequestWait(10, 11, False),
+        RequestWait(40, 42, False),
+        RequestWait(44, 44, True),
+    ]
     assert figures(waits, 10) == (3, 32, 2)
 
 
-def test_one_hanging_buyer_is_outside_the_slo_but_stalls_nobody() -> None:
-    assert figures([*stalled(), Wait(10, 20, False)], 10) == (10, 10, 0.1)
+def test_one_hanging_buyer_misses_the_slo_without_causing_a_stall() -> None:
+    assert figures([*stalled(), RequestWait(10, 20, False)], 10) == (10, 10, 0.1)
 
 
 @pytest.mark.parametrize(("until_s", "outside_s"), [(10.5, 0), (13, 3)])
@@ -64,7 +68,9 @@ def test_a_pending_order_is_affected_only_beyond_the_limit(
 def test_the_outage_covers_every_affected_wait_in_any_order(seed: int) -> None:
     draw = Random(seed)
     starts = [draw.uniform(0, 100) for _ in range(80)]
-    waits = [Wait(s, s + draw.expovariate(1), draw.random() < 0.8) for s in starts]
+    waits = [
+        RequestWait(s, s + draw.expovariate(1), draw.random() < 0.8) for s in starts
+    ]
     found = measure_outage(waits, 0, LIMIT_S)
     assert found == measure_outage(reversed(waits), 0, LIMIT_S)
     assert found.outside_slo_s <= found.last_affected_s
@@ -76,13 +82,13 @@ def test_the_outage_covers_every_affected_wait_in_any_order(seed: int) -> None:
 @pytest.mark.parametrize(
     ("steps_left", "ended_s", "expected"),
     [
-        (["browse", "place_order"], 5.0, Wait(1.0, 5.0, False)),
+        (["browse", "place_order"], 5.0, RequestWait(1.0, 5.0, False)),
         (["browse", "place_order"], 1.5, None),
         (["browse", "track"], 5.0, None),
     ],
 )
 def test_a_read_counts_only_if_it_is_slow_and_precedes_an_order(
-    steps_left: list[str], ended_s: float, expected: Wait | None
+    steps_left: list[str], ended_s: float, expected: RequestWait | None
 ) -> None:
-    read = Wait(1.0, ended_s, True)
+    read = RequestWait(1.0, ended_s, True)
     assert buyer_wait(read, "browse", steps_left, LIMIT_S) == expected

@@ -9,20 +9,20 @@ import pytest
 
 from chandlery.bench.analysis.projection import (
     PEAK_SESSIONS_PER_VISIT,
-    projections_of,
-    validations_of,
+    check_projections,
+    project_architectures,
 )
-from chandlery.bench.analysis.resources import ComponentCost, Cost
+from chandlery.bench.analysis.resources import BaselineCost, ComponentCost
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.analysis.sweep import ServerLoad, knee_of, settled_rates
-from chandlery.bench.report.answer import answer, problems_of
-from chandlery.bench.report.figures import figures_of
+from chandlery.bench.analysis.sweep import ServerLoad, decided_rates, max_sustained_rate
+from chandlery.bench.report.answer import opening_summary, run_problems
+from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import publish, summary_lines
-from chandlery.bench.report.ratios import pairs
+from chandlery.bench.report.ratios import pairwise_comparisons
 from chandlery.bench.report.scaling import projection_section, scaling_chart
-from chandlery.bench.results.allowance import ALLOWANCE, QUOTA, Allowance
+from chandlery.bench.results.allowance import ALLOWANCE_KEY, QUOTA, CpuAllowance
 from chandlery.bench.results.document import as_markdown
-from chandlery.bench.workload.scenario import KneeSearch
+from chandlery.bench.workload.scenario import SweepSettings
 from tests.bench.analysis.test_sweep import made_probe, swept
 from tests.bench.made_run import make_series
 from tools import republish
@@ -67,13 +67,13 @@ def measured(target, scenario):
 
     light = use(10, 10) if "validators" in target.name else use(10)
     parts = tuple(ComponentCost(n, r, 10 * c, 0, 0, None, None) for n, r, c in light)
-    cost = Cost(10.0, 100, parts, blocks=100)
+    cost = BaselineCost(10.0, 100, parts, blocks=100)
     probes = swept(scenario, measure)
     return dataclasses.replace(
         target,
         trials=[dataclasses.replace(trial, cost=cost) for trial in target.trials],
         probes=probes,
-        knee_sessions_per_s=knee_of(settled_rates(probes)),
+        knee_sessions_per_s=max_sustained_rate(decided_rates(probes)),
     )
 
 
@@ -81,17 +81,17 @@ def measured(target, scenario):
 def result(tmp_path_factory):
     run = make_series(tmp_path_factory.mktemp("run"), {n: [5.0] for n in SETUPS})
     manifest = json.loads((run.path / "manifest.json").read_text())
-    manifest[ALLOWANCE] = asdict(Allowance(QUOTA, CORES, 0.6, ""))
+    manifest[ALLOWANCE_KEY] = asdict(CpuAllowance(QUOTA, CORES, 0.6, ""))
     (run.path / "manifest.json").write_text(json.dumps(manifest))
     made = analyse_run(run)
-    search = KneeSearch(40, resolution=1.02, probes_max=20)
+    search = SweepSettings(40, resolution=1.02, probes_max=20)
     scenario = dataclasses.replace(made.scenario, knee=search, faults=())
     targets = [measured(target, scenario) for target in made.targets]
     return dataclasses.replace(made, scenario=scenario, targets=targets)
 
 
-def test_setups_that_were_not_fitted_on_are_projected_from_the_first_one(result):
-    found = {one.target: one for one in validations_of(result)}
+def test_larger_targets_are_projected_from_the_first_target(result):
+    found = {one.target: one for one in check_projections(result)}
     assert {name: one.fitted_on for name, one in found.items()} == {
         "horizontal-web-2": "horizontal-web-1",
         "horizontal-web-4": "horizontal-web-1",
@@ -103,7 +103,7 @@ def test_setups_that_were_not_fitted_on_are_projected_from_the_first_one(result)
 
 
 def test_the_projection_adds_web_servers_until_the_database_is_saturated(result):
-    shop, four, seven = projections_of(result, CORES)
+    shop, four, seven = project_architectures(result, CORES)
     assert shop.servers == {100_000: 3, 1_000_000: 3, 10_000_000: 5}
     assert shop.bottleneck == "database"
     peak_orders_per_s = shop.visits_per_day_max * PEAK_SESSIONS_PER_VISIT / 2
@@ -116,8 +116,11 @@ def test_a_chain_with_other_software_is_not_projected_from_the_default(result, n
     four, seven = result.targets[-2:]
     other = dataclasses.replace(seven if "7" in name else four, name=name)
     mixed = dataclasses.replace(result, targets=[four, other])
-    assert not [*validations_of(mixed)]
-    assert [one.target for one in projections_of(mixed, CORES)] == [four.name, name]
+    assert not [*check_projections(mixed)]
+    assert [one.target for one in project_architectures(mixed, CORES)] == [
+        four.name,
+        name,
+    ]
 
 
 def test_a_target_whose_cpu_use_falls_with_the_load_is_not_projected(result):
@@ -128,7 +131,9 @@ def test_a_target_whose_cpu_use_falls_with_the_load_is_not_projected(result):
 
     first = result.targets[0]
     first = dataclasses.replace(first, trials=[], probes=[*map(falling, first.probes)])
-    assert not [*projections_of(dataclasses.replace(result, targets=[first]), CORES)]
+    assert not [
+        *project_architectures(dataclasses.replace(result, targets=[first]), CORES)
+    ]
 
 
 def test_the_scaling_chart_names_each_steps_servers_and_bottleneck(result):
@@ -160,17 +165,17 @@ def test_the_report_labels_the_projection_and_states_its_error(result, tmp_path)
     text = as_markdown([projection_section(result)])
     assert "is a projection" in text
     assert "For 3 setups that it was not fitted on" in text
-    assert len(figures_of(result)["projection"]["errors"]) == 3
+    assert len(run_as_json(result)["projection"]["errors"]) == 3
     publish(result, tmp_path)
     assert "Throughput against servers" in (tmp_path / "scaling.svg").read_text()
 
 
 def test_throughput_is_ranked_only_with_an_equal_allowance(result):
-    assert "horizontal-web-4 had the highest throughput" in answer(result)[1]
-    assert "on 6 servers of 0.2 core" in answer(result)[1]
-    manifest = result.manifest | {ALLOWANCE: asdict(Allowance(reason="no root"))}
+    assert "horizontal-web-4 had the highest throughput" in opening_summary(result)[1]
+    assert "on 6 servers of 0.2 core" in opening_summary(result)[1]
+    manifest = result.manifest | {ALLOWANCE_KEY: asdict(CpuAllowance(reason="no root"))}
     shared = dataclasses.replace(result, manifest=manifest)
-    assert "highest throughput" not in answer(shared)[1]
+    assert "highest throughput" not in opening_summary(shared)[1]
     assert any("not ranked" in line for line in summary_lines(shared))
 
 
@@ -178,8 +183,8 @@ def test_an_aborted_sweep_gives_no_throughput_and_invalidates_the_run(result):
     first = dataclasses.replace(result.targets[0], is_sweep_aborted=True)
     aborted = dataclasses.replace(result, targets=[first, *result.targets[1:]])
     assert (result.is_valid, aborted.is_valid) == (True, False)
-    assert figures_of(aborted)["targets"][0]["throughput"][-1]["orders_per_s"] is None
-    assert any("was aborted" in line for line in problems_of(aborted))
+    assert run_as_json(aborted)["targets"][0]["throughput"][-1]["orders_per_s"] is None
+    assert any("was aborted" in line for line in run_problems(aborted))
 
 
 @pytest.mark.parametrize(("cores_used", "is_compared"), [(0.9, True), (1.2, False)])
@@ -194,6 +199,6 @@ def test_latency_is_compared_only_while_half_of_the_machine_is_idle(
         result.targets[0], trials=[dataclasses.replace(trial, busy=busy)]
     )
     changed = dataclasses.replace(result, targets=[first, *result.targets[1:]])
-    metrics = {pair.metric.name for pair in pairs(changed)}
+    metrics = {pair.metric.name for pair in pairwise_comparisons(changed)}
     assert ("order_latency_ms_p50" in metrics) == is_compared
     assert "cpu_ms_per_order" in metrics

@@ -8,14 +8,14 @@ from chandlery.bench.analysis.run import (
     ProbeResult,
     RunResult,
     analyse_run,
-    knee_of,
-    settled_rates,
+    decided_rates,
+    max_sustained_rate,
 )
-from chandlery.bench.analysis.validity import Gate
+from chandlery.bench.analysis.validity import ValidityCheck
 from tests.bench.made_run import make_series
 from tests.bench.report.test_headline import cell
 
-FULL = [Gate("generator CPU", 0.93, 0.8, "of a core")]
+FULL = [ValidityCheck("generator CPU", 0.93, 0.8, "of a core")]
 
 
 def probe(rate: float, p95_ms: float = 20, gates=(), why: str = "") -> ProbeResult:
@@ -60,10 +60,10 @@ MISSED = probe(400, why="slow")
         ),
     ],
 )
-def test_throughput_is_shown_at_both_limits_with_what_ended_the_sweep(
+def test_report_shows_throughput_at_both_latency_limits_with_bottleneck(
     result: RunResult, probes: list[ProbeResult], shown: tuple[str, ...]
 ) -> None:
-    knee = knee_of(settled_rates(probes))
+    knee = max_sustained_rate(decided_rates(probes))
     target = replace(result.targets[0], probes=probes, knee_sessions_per_s=knee)
     run = replace(result, targets=[target])
     labels = ("p95 within 100 ms", "p95 within 3 s", "Limited by")

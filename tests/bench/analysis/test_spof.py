@@ -10,28 +10,28 @@ import pytest
 
 from chandlery.bench.analysis.spof import (
     SPOF_FILE,
-    Cell,
+    BrowserImpact,
+    FaultResult,
     Impact,
-    Matrix,
     OperationVerdict,
-    Seen,
-    Span,
-    blocks_of_run,
-    compare_orders,
-    lines,
+    SpofMatrix,
+    TimeSpan,
+    baseline_action_times_s,
+    baseline_p99s_ms,
+    browser_impact,
+    count_duplicated_and_lost,
+    format_matrix,
+    load_matrices,
     operation_verdict,
-    read,
-    save,
-    seen_of,
-    usual_p99s,
-    usual_s,
-    well_again_s,
-    with_loss,
+    recovery_time_s,
+    save_matrices,
+    spof_report_blocks,
+    with_data_loss,
 )
-from chandlery.bench.commands.spof import judge
+from chandlery.bench.commands.spof import add_operation_verdicts
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.document import as_html
-from chandlery.bench.results.samples import Act, Attempt, Record
+from chandlery.bench.results.samples import Attempt, BrowserAction, Record
 from tests.common.wording import mentions
 
 
@@ -39,8 +39,10 @@ def verdict(word: Impact, outage_s: float = 0.0) -> OperationVerdict:
     return OperationVerdict(word, 100, 90, 12.5, outage_s, outage_s, outage_s)
 
 
-def cell(component: str, browse: Impact, order: Impact, fault: str = "kill") -> Cell:
-    return Cell(
+def cell(
+    component: str, browse: Impact, order: Impact, fault: str = "kill"
+) -> FaultResult:
+    return FaultResult(
         component,
         "database",
         "",
@@ -57,22 +59,24 @@ def cell(component: str, browse: Impact, order: Impact, fault: str = "kill") -> 
     )
 
 
-def matrix(*cells: Cell) -> Matrix:
+def matrix(*cells: FaultResult) -> SpofMatrix:
     usual: dict[str, float | None] = {"browse": 9.5, "place_order": None}
-    return Matrix(
+    return SpofMatrix(
         "replicated", "two copies", ("browse", "place_order"), cells, None, usual
     )
 
 
-def test_a_matrix_survives_its_file(tmp_path: Path) -> None:
+def test_spof_matrix_round_trips_through_its_file(tmp_path: Path) -> None:
     plain = cell("db1", Impact.WORKS, Impact.LOSES)
     lossy = replace(plain, office="primary", lost=("ab",))
-    made = matrix(lossy, Cell("db2", "database", "", "delay", not_run="no relay"))
-    save(tmp_path / SPOF_FILE, [made])
-    assert read(tmp_path / SPOF_FILE) == [made]
+    made = matrix(
+        lossy, FaultResult("db2", "database", "", "delay", not_run="no relay")
+    )
+    save_matrices(tmp_path / SPOF_FILE, [made])
+    assert load_matrices(tmp_path / SPOF_FILE) == [made]
 
 
-def test_what_stops_or_loses_is_a_single_point_and_what_degrades_is_not() -> None:
+def test_stop_or_data_loss_is_a_spof_but_degradation_is_not() -> None:
     made = matrix(
         cell("balancer", Impact.STOPS, Impact.STOPS),
         cell("app1", Impact.WORKS, Impact.WORKS),
@@ -80,23 +84,23 @@ def test_what_stops_or_loses_is_a_single_point_and_what_degrades_is_not() -> Non
         cell("db1", Impact.WORKS, Impact.LOSES, "pause"),
     )
     assert made.single_points == ["balancer", "db1"]
-    text = "\n".join(lines(made))
+    text = "\n".join(format_matrix(made))
     assert mentions(text, "2 single points", "3 components", "balancer and db1")
 
 
-def test_the_table_gives_the_outage_of_what_was_taken_over() -> None:
-    text = "\n".join(lines(matrix(cell("db1", Impact.WORKS, Impact.DEGRADED))))
+def test_table_shows_the_outage_duration_of_a_failover() -> None:
+    text = "\n".join(format_matrix(matrix(cell("db1", Impact.WORKS, Impact.DEGRADED))))
     assert "degraded (19.3 s)" in text
     assert mentions(text, "no single point", "1 component")
 
 
-def test_what_people_at_the_page_saw_stands_beside_and_is_kept(tmp_path: Path) -> None:
-    seen = Seen({"buy": 2.31, "look": 0.0}, 1, 0)
+def test_browser_results_are_stored_and_shown_in_the_table(tmp_path: Path) -> None:
+    seen = BrowserImpact({"buy": 2.31, "look": 0.0}, 1, 0)
     killed = replace(cell("node1", Impact.WORKS, Impact.WORKS), seen=seen)
     made = replace(matrix(killed), page_usual_s={"buy": 0.8, "look": 0.2})
-    save(tmp_path / SPOF_FILE, [made])
-    assert read(tmp_path / SPOF_FILE) == [made]
-    title, row, *rest = lines(made)[1:]
+    save_matrices(tmp_path / SPOF_FILE, [made])
+    assert load_matrices(tmp_path / SPOF_FILE) == [made]
+    title, row, *rest = format_matrix(made)[1:]
     assert title.split("  ")[-4:] == [
         "no buying",
         "no looking",
@@ -105,46 +109,54 @@ def test_what_people_at_the_page_saw_stands_beside_and_is_kept(tmp_path: Path) -
     ]
     assert row.split()[-6:] == ["2.3", "s", "0", "s", "1", "0"]
     assert mentions("\n".join(rest), "0 named orders lost", "twice")
-    assert "no buying" in as_html(blocks_of_run(tmp_path))
+    assert "no buying" in as_html(spof_report_blocks(tmp_path))
     assert not killed.has_wrong_orders
     assert replace(killed, seen=replace(seen, orders_doubled=1)).has_wrong_orders
-    assert "buying" not in "\n".join(lines(matrix(cell("a", *2 * (Impact.WORKS,)))))
+    assert "buying" not in "\n".join(
+        format_matrix(matrix(cell("a", *2 * (Impact.WORKS,))))
+    )
 
 
-def test_what_was_not_run_is_named_with_its_reason_and_proves_nothing() -> None:
-    text = "\n".join(lines(matrix(Cell("db1", "database", "", "delay", not_run="why"))))
+def test_skipped_fault_is_listed_with_its_reason_and_proves_nothing() -> None:
+    text = "\n".join(
+        format_matrix(
+            matrix(FaultResult("db1", "database", "", "delay", not_run="why"))
+        )
+    )
     assert mentions(text, "no fault was run")
     assert not mentions(text, "no single point")
     ran = matrix(
         cell("db1", Impact.WORKS, Impact.WORKS),
-        Cell("db1", "database", "", "delay", not_run="it takes a relay"),
+        FaultResult("db1", "database", "", "delay", not_run="it takes a relay"),
     )
     assert mentions(
-        "\n".join(lines(ran)), "not run", "delay of db1", "it takes a relay"
+        "\n".join(format_matrix(ran)), "not run", "delay of db1", "it takes a relay"
     )
 
 
-def test_a_target_that_is_missing_is_named() -> None:
-    made = Matrix("cdn", "", (), (), "no nginx")
-    assert lines(made) == ["cdn", "  not measured: no nginx"]
+def test_matrix_gives_the_reason_for_an_unmeasured_target() -> None:
+    made = SpofMatrix("cdn", "", (), (), "no nginx")
+    assert format_matrix(made) == ["cdn", "  not measured: no nginx"]
 
 
-def test_a_report_shows_the_matrix_that_its_folder_holds(tmp_path: Path) -> None:
-    assert as_html(blocks_of_run(tmp_path)) == ""
-    save(tmp_path / SPOF_FILE, [matrix(cell("<db>", Impact.WORKS, Impact.DEGRADED))])
-    html = as_html(blocks_of_run(tmp_path))
+def test_report_shows_the_matrix_stored_in_the_run_folder(tmp_path: Path) -> None:
+    assert as_html(spof_report_blocks(tmp_path)) == ""
+    save_matrices(
+        tmp_path / SPOF_FILE, [matrix(cell("<db>", Impact.WORKS, Impact.DEGRADED))]
+    )
+    html = as_html(spof_report_blocks(tmp_path))
     assert "&lt;db&gt;" in html
     assert "<db>" not in html
     assert "degraded (19.3 s)" in html
 
 
-def test_a_file_that_is_no_matrix_is_an_error(tmp_path: Path) -> None:
+def test_reading_a_file_without_a_matrix_raises_an_error(tmp_path: Path) -> None:
     (tmp_path / SPOF_FILE).write_text('{"targets": [{"cells": 1}]}')
     with pytest.raises(BenchError, match="not a matrix"):
-        read(tmp_path / SPOF_FILE)
+        load_matrices(tmp_path / SPOF_FILE)
 
 
-SPAN = Span(10.0, 40.0)
+SPAN = TimeSpan(10.0, 40.0)
 USUAL_MS = 20.0
 
 
@@ -180,11 +192,11 @@ def word(records: Iterable[Record]) -> Impact:
     return operation_verdict(list(records), "browse", SPAN, USUAL_MS).word
 
 
-def test_served_as_ever_works() -> None:
+def test_verdict_is_works_when_all_requests_succeed() -> None:
     assert word(every(0.1, 0, 60)) is Impact.WORKS
 
 
-def test_one_request_of_two_hundred_may_fail() -> None:
+def test_verdict_tolerates_one_failed_request_in_two_hundred() -> None:
     records = every(0.1, 10, 40)
     records[50] = request(15.0, outcome="failed")
     assert word(records) is Impact.WORKS
@@ -192,18 +204,18 @@ def test_one_request_of_two_hundred_may_fail() -> None:
     assert word(records) is Impact.DEGRADED
 
 
-def test_slow_is_degraded_once_a_shopper_would_notice() -> None:
+def test_verdict_is_degraded_when_latency_exceeds_250_ms() -> None:
     assert word(every(0.5, 10, 40, took_ms=240.0)) is Impact.WORKS
     assert word(every(0.5, 10, 40, took_ms=260.0)) is Impact.DEGRADED
 
 
-def test_slow_is_measured_against_what_is_usual_here() -> None:
+def test_slowdown_is_judged_relative_to_baseline_latency() -> None:
     slow = every(0.5, 10, 40, took_ms=1500.0)
     assert operation_verdict(slow, "browse", SPAN, 800.0).word is Impact.WORKS
     assert operation_verdict(slow, "browse", SPAN, 700.0).word is Impact.DEGRADED
 
 
-def test_taken_over_in_time_is_degraded_with_its_outage() -> None:
+def test_failover_during_the_fault_is_degraded_with_its_outage() -> None:
     records = [
         *every(0.1, 0, 10),
         *every(0.1, 10, 29, outcome="failed"),
@@ -214,12 +226,12 @@ def test_taken_over_in_time_is_degraded_with_its_outage() -> None:
     assert 18.9 < verdict.outage_s < 19.2
 
 
-def test_not_served_to_the_end_stops_whatever_came_before() -> None:
+def test_verdict_is_stops_when_requests_fail_until_the_fault_ends() -> None:
     records = [*every(0.1, 0, 25), *every(0.1, 25, 40, outcome="unknown")]
     assert word(records) is Impact.STOPS
 
 
-def test_few_requests_prove_no_standstill() -> None:
+def test_stops_verdict_requires_enough_failed_requests() -> None:
     # The last third has no requests, then one failed request, then two.
     records = every(1, 10, 30)
     assert word(records) is Impact.WORKS
@@ -229,14 +241,14 @@ def test_few_requests_prove_no_standstill() -> None:
     assert word(records) is Impact.STOPS
 
 
-def test_a_standstill_that_makes_everybody_stay_away_is_one() -> None:
+def test_verdict_is_stops_when_a_stall_prevents_further_requests() -> None:
     # Clients that cannot buy have nothing to track, so only a few failed requests
     # remain.
     records = [*every(0.1, 10, 11), *every(0.5, 11, 14, outcome="failed")]
     assert word(records) is Impact.STOPS
 
 
-def test_an_answer_after_the_healing_was_no_service_during_the_fault() -> None:
+def test_response_after_the_fault_ends_does_not_count_as_served() -> None:
     # While the component is paused, every request hangs until it resumes.
     hanging = [request(at_s, (40.5 - at_s) * 1000) for at_s in range(10, 40)]
     verdict = operation_verdict(hanging, "browse", SPAN, USUAL_MS)
@@ -251,83 +263,96 @@ def test_an_outage_includes_the_restart_but_not_the_next_fault() -> None:
         *every(0.1, 50, 60, outcome="failed"),
     ]
     watched = replace(cell("db1", Impact.WORKS, Impact.WORKS), watched_to_s=46.0)
-    found = judge(watched, records, ["browse"], {"browse": USUAL_MS}).operations
+    found = add_operation_verdicts(
+        watched, records, ["browse"], {"browse": USUAL_MS}
+    ).operations
     verdict = found["browse"]
     assert verdict.word is Impact.STOPS
     figures = verdict.outage_s, verdict.last_affected_s, verdict.longest_stall_s
     assert figures == pytest.approx((33, 33, 33), abs=0.2)
 
 
-def test_a_request_of_the_last_moment_is_not_held_against_it() -> None:
+def test_request_sent_just_before_the_fault_ends_is_ignored() -> None:
     records = [*every(0.1, 10, 39.7), *every(0.1, 39.8, 40, took_ms=500.0)]
     assert word(records) is Impact.WORKS
 
 
-def test_what_nobody_asked_for_has_no_verdict() -> None:
+def test_operation_without_requests_during_the_fault_has_no_verdict() -> None:
     assert word(every(0.1, 0, 10)) is Impact.NOT_ASKED
 
 
-def test_a_pause_between_shoppers_is_no_outage() -> None:
+def test_gap_between_requests_is_not_an_outage() -> None:
     records = [*every(0.1, 10, 20), *every(0.1, 30, 40)]
     verdict = operation_verdict(records, "browse", SPAN, USUAL_MS)
     assert (verdict.word, verdict.outage_s) == (Impact.WORKS, 0.0)
 
 
-def test_lost_orders_outweigh_that_placing_them_worked() -> None:
+def test_lost_orders_override_a_works_verdict_for_ordering() -> None:
     verdict = operation_verdict(every(0.1, 10, 40), "browse", SPAN, USUAL_MS)
-    found = with_loss({"place_order": verdict, "browse": verdict}, ["ab"])
+    found = with_data_loss({"place_order": verdict, "browse": verdict}, ["ab"])
     assert found["place_order"].word is Impact.LOSES
     assert found["browse"].word is Impact.WORKS
-    assert with_loss({"place_order": verdict}, [])["place_order"] == verdict
+    assert with_data_loss({"place_order": verdict}, [])["place_order"] == verdict
 
 
-def test_the_usual_figures_come_from_quiet_spans_alone() -> None:
+def test_baseline_latency_uses_only_fault_free_periods() -> None:
     records = [*every(1, 0, 100, took_ms=10.0), request(50.5, 900.0)]
-    quiet = [Span(0.0, 50.0), Span(60.0, 100.0)]
-    assert usual_p99s(records, ["browse"], quiet) == {"browse": 10.0}
-    everything = usual_p99s(records, ["browse"], [Span(0.0, 100.0)])
+    quiet = [TimeSpan(0.0, 50.0), TimeSpan(60.0, 100.0)]
+    assert baseline_p99s_ms(records, ["browse"], quiet) == {"browse": 10.0}
+    everything = baseline_p99s_ms(records, ["browse"], [TimeSpan(0.0, 100.0)])
     assert everything == {"browse": 10.0}  # one of 101 lies beyond the p99
-    assert usual_p99s(records, ["browse"], [Span(50.2, 51.0)]) == {"browse": 900.0}
-    assert usual_p99s(records, ["track"], quiet) == {"track": None}
+    assert baseline_p99s_ms(records, ["browse"], [TimeSpan(50.2, 51.0)]) == {
+        "browse": 900.0
+    }
+    assert baseline_p99s_ms(records, ["track"], quiet) == {"track": None}
 
 
-def test_well_again_is_when_the_last_failed_request_was_over() -> None:
+def test_recovery_time_ends_with_the_last_failed_request() -> None:
     records = [*every(0.1, 10, 40), request(39.0, 2500.0, "unknown")]
-    assert round(well_again_s(records, SPAN, 50.0), 3) == 1.5
+    assert round(recovery_time_s(records, SPAN, 50.0), 3) == 1.5
     later = [*records, request(60.0, 10.0, "failed")]
-    assert round(well_again_s(later, SPAN, 50.0), 3) == 1.5
-    assert well_again_s(every(0.1, 10, 40), SPAN, 50.0) == 0.0
+    assert round(recovery_time_s(later, SPAN, 50.0), 3) == 1.5
+    assert recovery_time_s(every(0.1, 10, 40), SPAN, 50.0) == 0.0
 
 
 USUAL = {"buy": 1.0, "look": 0.5}
 
 
-def test_what_is_usual_comes_from_acts_before_the_first_fault() -> None:
-    acts = [Act("buy", 0, 1), Act("buy", 2, 5), Act("buy", 6, 8), Act("buy", 11, 30)]
-    assert usual_s([*acts, Act("look", 3, None)], Span(0, 10)) == {"buy": 2, "look": 0}
-
-
-def test_only_the_time_that_a_fault_added_counts_as_time_without() -> None:
+def test_browser_baseline_uses_actions_before_the_first_fault() -> None:
     acts = [
-        Act("buy", 2, 3),  # ended before the fault
-        Act("buy", 9, 16),  # in flight when the fault began at 10
-        Act("look", 11, 11.5),
-        Act("look", 12, 15, lost_page=True),
-        Act("buy", 21, 30),  # began after the fault
+        BrowserAction("buy", 0, 1),
+        BrowserAction("buy", 2, 5),
+        BrowserAction("buy", 6, 8),
+        BrowserAction("buy", 11, 30),
     ]
-    seen = seen_of(acts, Span(10, 20), USUAL, until_s=40)
+    assert baseline_action_times_s(
+        [*acts, BrowserAction("look", 3, None)], TimeSpan(0, 10)
+    ) == {"buy": 2, "look": 0}
+
+
+def test_browser_delay_counts_only_time_added_by_the_fault() -> None:
+    acts = [
+        BrowserAction("buy", 2, 3),  # ended before the fault
+        BrowserAction("buy", 9, 16),  # in flight when the fault began at 10
+        BrowserAction("look", 11, 11.5),
+        BrowserAction("look", 12, 15, lost_page=True),
+        BrowserAction("buy", 21, 30),  # began after the fault
+    ]
+    seen = browser_impact(acts, TimeSpan(10, 20), USUAL, until_s=40)
     assert seen.without_s == {"buy": 5.0, "look": 2.5}
     assert seen.pages_lost == 1
 
 
-def test_who_is_never_served_went_without_for_as_long_as_was_watched() -> None:
-    seen = seen_of([Act("buy", 12, None)], Span(10, 20), USUAL, until_s=40)
+def test_unfinished_browser_action_is_delayed_until_observation_ends() -> None:
+    seen = browser_impact(
+        [BrowserAction("buy", 12, None)], TimeSpan(10, 20), USUAL, until_s=40
+    )
     assert seen.without_s == {"buy": 27.0, "look": 0.0}
 
 
-def test_orders_that_the_page_never_named_are_doubled_and_missing_ones_lost() -> None:
-    assert compare_orders({"1", "2"}, {"1", "2"}, is_open=False) == (0, 0)
-    assert compare_orders({"1", "2"}, {"1", "3"}, is_open=False) == (1, 1)
+def test_unconfirmed_browser_orders_are_duplicates_and_missing_ones_lost() -> None:
+    assert count_duplicated_and_lost({"1", "2"}, {"1", "2"}, is_open=False) == (0, 0)
+    assert count_duplicated_and_lost({"1", "2"}, {"1", "3"}, is_open=False) == (1, 1)
     # A purchase in flight may account for one extra order, but not for two.
-    assert compare_orders({"1"}, {"1", "2"}, is_open=True) == (0, 0)
-    assert compare_orders({"1"}, {"1", "2", "3"}, is_open=True) == (1, 0)
+    assert count_duplicated_and_lost({"1"}, {"1", "2"}, is_open=True) == (0, 0)
+    assert count_duplicated_and_lost({"1"}, {"1", "2", "3"}, is_open=True) == (1, 0)

@@ -7,23 +7,23 @@ from random import Random
 import pytest
 
 from chandlery.bench.analysis.statistics import (
-    Finding,
+    ComparisonOutcome,
     LatencyHistogram,
-    Sample,
-    chance_apart,
-    compare,
+    RequestSample,
+    adjusted_ranks,
+    compare_medians,
     coverage,
-    cut_windows,
-    distinguishes,
+    disjoint_probability,
+    excludes_one,
     median_interval,
     rank_quantile_ms,
-    ranks_among,
     ratio_interval,
-    recovery,
+    recovery_times,
     samples_needed,
-    summarize,
+    split_into_windows,
+    summarize_latency,
     window_width_s,
-    worst_share,
+    worst_success_rate,
 )
 
 MARGIN = 1.1
@@ -32,55 +32,67 @@ MARGIN = 1.1
 @pytest.mark.parametrize(
     ("left", "right", "finding"),
     [
-        ([20, 21, 22, 23, 24, 25], [10, 11, 12, 10, 11, 12], Finding.HIGHER),
-        ([10, 11, 12, 10, 11, 12], [20, 21, 22, 23, 24, 25], Finding.LOWER),
-        ([10, 14, 12, 18, 11, 12], [11, 13, 12, 10, 16, 12], Finding.UNDISTINGUISHED),
+        ([20, 21, 22, 23, 24, 25], [10, 11, 12, 10, 11, 12], ComparisonOutcome.HIGHER),
+        ([10, 11, 12, 10, 11, 12], [20, 21, 22, 23, 24, 25], ComparisonOutcome.LOWER),
+        (
+            [10, 14, 12, 18, 11, 12],
+            [11, 13, 12, 10, 16, 12],
+            ComparisonOutcome.UNDISTINGUISHED,
+        ),
         ([100, 101, 102, 100, 101, 99], [100, 101, 103, 99, 98, 102], "equivalent"),
-        ([20, 21, 22, 23, 24], [10, 11, 12, 10, 11], Finding.TOO_FEW_TRIALS),
-        ([20] * 6, [], Finding.TOO_FEW_TRIALS),
-        ([20] * 6, [0] * 6, Finding.TOO_FEW_TRIALS),
+        ([20, 21, 22, 23, 24], [10, 11, 12, 10, 11], ComparisonOutcome.TOO_FEW_TRIALS),
+        ([20] * 6, [], ComparisonOutcome.TOO_FEW_TRIALS),
+        ([20] * 6, [0] * 6, ComparisonOutcome.TOO_FEW_TRIALS),
     ],
 )
-def test_findings(left: list[float], right: list[float], finding: str) -> None:
-    assert compare(left, right, MARGIN).finding == finding
+def test_comparison_of_medians_gives_the_expected_outcome(
+    left: list[float], right: list[float], finding: str
+) -> None:
+    assert compare_medians(left, right, MARGIN).finding == finding
 
 
 def test_a_real_difference_inside_the_margin_is_called_equivalent() -> None:
-    verdict = compare([102, 103, 102, 103, 102, 103], [100] * 6, MARGIN)
+    verdict = compare_medians([102, 103, 102, 103, 102, 103], [100] * 6, MARGIN)
     assert verdict.interval is not None
     assert verdict.interval.low > 1
-    assert verdict.finding is Finding.EQUIVALENT
-    assert not verdict.is_claim
+    assert verdict.finding is ComparisonOutcome.EQUIVALENT
+    assert not verdict.is_significant
 
 
-def test_the_interval_of_a_ratio_goes_from_rank_to_rank() -> None:
-    verdict = compare([20, 22, 24, 26, 28, 30], [10, 11, 12, 13, 14, 20], MARGIN)
+def test_ratio_interval_is_computed_from_order_statistics() -> None:
+    verdict = compare_medians(
+        [20, 22, 24, 26, 28, 30], [10, 11, 12, 13, 14, 20], MARGIN
+    )
     assert verdict.interval is not None
     assert (verdict.interval.low, verdict.interval.high) == (1.0, 3.0)
     assert verdict.point == pytest.approx(25 / 12.5)
 
 
-def test_of_twenty_comparisons_of_a_target_with_itself_eighteen_find_nothing() -> None:
+def test_identical_targets_show_no_difference_in_18_of_20_comparisons() -> None:
     """The trials are log-normal, with a median that also varies between trials."""
     random = Random(20)
     undistinguished = 0
     for _ in range(20):
         sides = [[random.lognormvariate(3, 0.2) for _ in range(6)] for _ in range(2)]
-        undistinguished += not compare(sides[0], sides[1], MARGIN).is_claim
+        undistinguished += not compare_medians(
+            sides[0], sides[1], MARGIN
+        ).is_significant
     assert undistinguished >= 18
 
 
-def test_a_difference_of_two_times_is_found_in_most_of_twenty_comparisons() -> None:
+def test_twofold_difference_is_detected_in_18_of_20_comparisons() -> None:
     random = Random(20)
     found = 0
     for _ in range(20):
         left = [random.lognormvariate(3.7, 0.1) for _ in range(6)]
         right = [random.lognormvariate(3.0, 0.1) for _ in range(6)]
-        found += compare(left, right, MARGIN).finding is Finding.HIGHER
+        found += (
+            compare_medians(left, right, MARGIN).finding is ComparisonOutcome.HIGHER
+        )
     assert found >= 18
 
 
-def test_percentiles_are_those_of_the_sorted_sample() -> None:
+def test_histogram_percentiles_match_the_sorted_sample() -> None:
     random = Random(4)
     values = [int(random.lognormvariate(16, 1)) for _ in range(20_000)]
     histogram = LatencyHistogram.of(values)
@@ -90,7 +102,7 @@ def test_percentiles_are_those_of_the_sorted_sample() -> None:
         assert histogram.quantile_ms(quantile) == pytest.approx(exact_ms, rel=0.002)
 
 
-def test_a_percentile_is_the_first_value_that_enough_samples_stay_within() -> None:
+def test_percentiles_use_the_nearest_rank_method() -> None:
     # 0.95 * 212 = 201.4, so the 202nd sample is the percentile.
     histogram = LatencyHistogram.of([n * 1_000_000 for n in range(1, 213)])
     assert histogram.quantile_ms(0.95) == pytest.approx(202, rel=0.001)
@@ -99,51 +111,53 @@ def test_a_percentile_is_the_first_value_that_enough_samples_stay_within() -> No
 
 def test_a_percentile_needs_ten_samples_beyond_it() -> None:
     assert [samples_needed(q) for q in (0.5, 0.9, 0.99)] == [20, 100, 1000]
-    small = summarize(LatencyHistogram.of([1_000_000] * 999))
+    small = summarize_latency(LatencyHistogram.of([1_000_000] * 999))
     assert small.quantiles_ms[0.95] is not None
     assert small.quantiles_ms[0.99] is None
-    enough = summarize(LatencyHistogram.of([1_000_000] * 1000))
+    enough = summarize_latency(LatencyHistogram.of([1_000_000] * 1000))
     assert enough.quantiles_ms[0.99] == pytest.approx(1.0, rel=0.001)
 
 
-def test_a_curve_ends_where_the_sample_ends() -> None:
-    curve = summarize(LatencyHistogram.of(range(1_000_000, 2_000_000, 1_000))).curve
+def test_percentile_curve_ends_at_the_highest_supported_quantile() -> None:
+    curve = summarize_latency(
+        LatencyHistogram.of(range(1_000_000, 2_000_000, 1_000))
+    ).curve
     assert curve[0][0] == 0.1
     assert curve[-1][0] == 0.99
     assert [ms for _, ms in curve] == sorted(ms for _, ms in curve)
 
 
-def test_merging_equals_recording_together() -> None:
+def test_merged_histograms_equal_one_histogram_of_all_samples() -> None:
     one, two = range(1_000_000, 9_000_000, 7_000), range(2_000_000, 60_000_000, 9_000)
     merged = LatencyHistogram.of(one)
     merged.merge(LatencyHistogram.of(two))
     together = LatencyHistogram.of([*one, *two])
-    assert summarize(merged) == summarize(together)
+    assert summarize_latency(merged) == summarize_latency(together)
 
 
-def test_the_mean_is_that_of_the_sample() -> None:
+def test_histogram_mean_matches_the_sample_mean() -> None:
     histogram = LatencyHistogram.of([1_000_000, 2_000_000, 900_000_000])
     assert histogram.mean_ms() == pytest.approx(301)
 
 
-def test_nothing_recorded_says_nothing() -> None:
-    empty = summarize(LatencyHistogram())
+def test_empty_histogram_has_no_quantiles_and_no_curve() -> None:
+    empty = summarize_latency(LatencyHistogram())
     assert set(empty.quantiles_ms.values()) == {None}
     assert empty.curve == []
 
 
-def test_six_trials_from_smallest_to_largest_carry_96_9_percent() -> None:
+def test_range_of_six_trials_is_a_96_9_percent_confidence_interval() -> None:
     assert coverage(6, 1) == pytest.approx(0.96875)
     interval = median_interval([3, 1, 2, 6, 5, 4])
     assert interval is not None
     assert (interval.low, interval.median, interval.high) == (1, 3.5, 6)
 
 
-def test_fewer_than_six_trials_carry_nothing() -> None:
+def test_fewer_than_six_trials_give_no_confidence_interval() -> None:
     assert median_interval([1, 2, 3, 4, 5]) is None
 
 
-def test_the_true_median_is_inside_as_often_as_is_said() -> None:
+def test_confidence_interval_covers_the_true_median_at_its_stated_level() -> None:
     random = Random(9)
     inside = 0
     for _ in range(2_000):
@@ -153,21 +167,21 @@ def test_the_true_median_is_inside_as_often_as_is_said() -> None:
     assert inside / 2_000 > 0.94
 
 
-def test_equal_targets_are_not_distinguished_and_unequal_ones_are() -> None:
+def test_ratio_interval_excludes_one_only_for_unequal_targets() -> None:
     random = Random(2)
     same = [[random.gauss(100, 5) for _ in range(6)] for _ in range(2)]
     ratio = ratio_interval(*same)
     assert ratio is not None
-    assert not distinguishes(ratio)
+    assert not excludes_one(ratio)
     twice = ratio_interval(same[0], [value * 2 for value in same[1]])
     assert twice is not None
-    assert distinguishes(twice)
+    assert excludes_one(twice)
     assert twice.high < 1
 
 
 @pytest.mark.parametrize("trials", [6, 9, 12])
 @pytest.mark.slow
-def test_equal_series_lie_apart_as_often_as_is_said(trials: int) -> None:
+def test_false_positive_rate_matches_the_computed_probability(trials: int) -> None:
     random, apart, runs = Random(5), 0, 20_000
     for _ in range(runs):
         one, other = (
@@ -176,24 +190,26 @@ def test_equal_series_lie_apart_as_often_as_is_said(trials: int) -> None:
         assert one is not None
         assert other is not None
         apart += one.low > other.high or other.low > one.high
-    assert apart / runs == pytest.approx(chance_apart(trials, trials), abs=0.001)
-    assert chance_apart(6, 6) == pytest.approx(2 / 924)
+    assert apart / runs == pytest.approx(
+        disjoint_probability(trials, trials), abs=0.001
+    )
+    assert disjoint_probability(6, 6) == pytest.approx(2 / 924)
 
 
 RATE = 200
 MS = 1_000_000
 
 
-def steady(until_s: float, bad: tuple[float, float] = (0, 0)) -> list[Sample]:
+def steady(until_s: float, bad: tuple[float, float] = (0, 0)) -> list[RequestSample]:
     """Return 10 ms requests at a fixed rate. Those sent within `bad` fail."""
     moments = [index / RATE for index in range(int(until_s * RATE))]
     return [
-        Sample(int(at_s * 1e9), not bad[0] <= at_s < bad[1], 10 * MS)
+        RequestSample(int(at_s * 1e9), not bad[0] <= at_s < bad[1], 10 * MS)
         for at_s in moments
     ]
 
 
-def test_a_window_holds_a_second_or_a_hundred_requests() -> None:
+def test_window_spans_at_least_one_second_and_100_requests() -> None:
     assert window_width_s(1000.0) == 1.0
     assert window_width_s(20.0) == 5.0
     assert window_width_s(0.0) == 1.0
@@ -202,49 +218,55 @@ def test_a_window_holds_a_second_or_a_hundred_requests() -> None:
 @pytest.mark.parametrize("outage_s", [0.4, 2.0, 4.7])
 def test_recovery_is_found_within_one_window(outage_s: float) -> None:
     samples = steady(40, bad=(10, 10 + outage_s))
-    found = recovery(cut_windows(samples, 10, 40, 1.0), 10, baseline_p99_ms=10)
+    found = recovery_times(
+        split_into_windows(samples, 10, 40, 1.0), 10, baseline_p99_ms=10
+    )
     assert found.availability_rto_s is not None
     assert 0 <= found.availability_rto_s - outage_s < 1.0
     assert found.performance_rto_s == found.availability_rto_s
 
 
-def test_no_outage_recovers_at_once() -> None:
-    windows = cut_windows(steady(30), 10, 30, 1.0)
-    assert recovery(windows, 10, 10).availability_rto_s == 0
+def test_recovery_time_is_zero_without_an_outage() -> None:
+    windows = split_into_windows(steady(30), 10, 30, 1.0)
+    assert recovery_times(windows, 10, 10).availability_rto_s == 0
 
 
 def test_an_outage_until_the_end_has_no_recovery_time() -> None:
-    windows = cut_windows(steady(30, bad=(10, 27)), 10, 30, 1.0)
-    assert recovery(windows, 10, 10).availability_rto_s is None
+    windows = split_into_windows(steady(30, bad=(10, 27)), 10, 30, 1.0)
+    assert recovery_times(windows, 10, 10).availability_rto_s is None
 
 
 def test_four_good_windows_are_not_yet_recovery() -> None:
     samples = [
-        Sample(s.at_ns, s.ok and not 15 <= s.at_ns / 1e9 < 15.5, s.latency_ns)
+        RequestSample(s.at_ns, s.ok and not 15 <= s.at_ns / 1e9 < 15.5, s.latency_ns)
         for s in steady(30, bad=(10, 11))
     ]
-    windows = cut_windows(samples, 10, 30, 1.0)
-    assert recovery(windows, 10, 10).availability_rto_s == 6.0
+    windows = split_into_windows(samples, 10, 30, 1.0)
+    assert recovery_times(windows, 10, 10).availability_rto_s == 6.0
 
 
-def test_service_that_is_back_but_slow_has_not_recovered_its_performance() -> None:
+def test_performance_recovers_later_than_availability_if_service_is_slow() -> None:
     samples = [
-        Sample(s.at_ns, s.ok, 25 * MS if 10 <= s.at_ns / 1e9 < 13 else s.latency_ns)
+        RequestSample(
+            s.at_ns, s.ok, 25 * MS if 10 <= s.at_ns / 1e9 < 13 else s.latency_ns
+        )
         for s in steady(30)
     ]
-    found = recovery(cut_windows(samples, 10, 30, 1.0), 10, baseline_p99_ms=10)
+    found = recovery_times(
+        split_into_windows(samples, 10, 30, 1.0), 10, baseline_p99_ms=10
+    )
     assert (found.availability_rto_s, found.performance_rto_s) == (0, 3)
 
 
-def test_a_window_without_requests_proves_nothing() -> None:
+def test_empty_window_does_not_count_towards_recovery() -> None:
     samples = [s for s in steady(30) if not 10 <= s.at_ns / 1e9 < 12]
-    windows = cut_windows(samples, 10, 30, 1.0)
-    assert recovery(windows, 10, 10).availability_rto_s == 2.0
+    windows = split_into_windows(samples, 10, 30, 1.0)
+    assert recovery_times(windows, 10, 10).availability_rto_s == 2.0
 
 
-def test_the_worst_window_is_found() -> None:
-    assert worst_share(steady(20, bad=(5.0, 5.25)), 1.0) == 0.75
-    assert worst_share([], 1.0) is None
+def test_worst_window_gives_the_lowest_success_rate() -> None:
+    assert worst_success_rate(steady(20, bad=(5.0, 5.25)), 1.0) == 0.75
+    assert worst_success_rate([], 1.0) is None
 
 
 def test_a_rank_quantile_is_a_value_of_the_sample() -> None:
@@ -255,11 +277,11 @@ def test_a_rank_quantile_is_a_value_of_the_sample() -> None:
 
 def test_intervals_are_widened_for_the_number_of_ratios() -> None:
     alone, among = (
-        [median_interval([*range(12)], r) for r in ranks_among(12, 12, n)]
+        [median_interval([*range(12)], r) for r in adjusted_ranks(12, 12, n)]
         for n in (1, 200)
     )
     assert alone[0] is not None
     assert among[0] is not None
     assert (alone[0].low, among[0].low) == (2, 1)
-    assert 200 * chance_apart(12, 12, ranks_among(12, 12, 200)) <= 0.05
-    assert ranks_among(6, 6, 1000) == (1, 1), "wider there is none"
+    assert 200 * disjoint_probability(12, 12, adjusted_ranks(12, 12, 200)) <= 0.05
+    assert adjusted_ranks(6, 6, 1000) == (1, 1), "wider there is none"

@@ -9,14 +9,14 @@ import pytest
 from chandlery.bench.analysis.sweep import (
     ProbeResult,
     ServerLoad,
-    capacity_from,
+    capacity_from_probes,
     judge_probe,
-    rate_after,
+    next_probe_rate,
 )
-from chandlery.bench.analysis.validity import Gate
-from chandlery.bench.results.allowance import SERVER_CORES
+from chandlery.bench.analysis.validity import ValidityCheck
+from chandlery.bench.results.allowance import SERVER_CORES_KEY
 from chandlery.bench.results.history import RawTrial
-from chandlery.bench.targets.synthetic_target import OrderQueue, Truth
+from chandlery.bench.targets.synthetic_target import OrderQueue, SyntheticSettings
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.scenario import RatePoint, probe_scenario
 from chandlery.bench.workload.schedule import arrival_times
@@ -24,7 +24,7 @@ from tests.bench.made_run import record
 
 QUICK = load_scenario(find_scenario("quick"))
 STANDARD = load_scenario(find_scenario("standard"))
-LATE_GENERATOR = Gate("generator CPU", 0.95, 0.8, "of a core")
+LATE_GENERATOR = ValidityCheck("generator CPU", 0.95, 0.8, "of a core")
 
 
 def simulated_probe(scenario, truth, rate, number):
@@ -49,25 +49,27 @@ def simulated_probe(scenario, truth, rate, number):
 
 def swept(scenario, measure):
     probes = []
-    while (rate := rate_after(scenario, probes)) is not None:
+    while (rate := next_probe_rate(scenario, probes)) is not None:
         probes.append(measure(rate, len(probes) + 1))
     return probes
 
 
 def planted_range(scenario, capacity, seed):
-    truth = Truth(seed=seed, orders_per_s_max=capacity, stall_every_s=3, stall_ms=400)
+    truth = SyntheticSettings(
+        seed=seed, orders_per_s_max=capacity, stall_every_s=3, stall_ms=400
+    )
 
     def measure(rate, number):
         raw = simulated_probe(scenario, truth, rate, number)
         return judge_probe(raw, scenario, number)
 
-    found = capacity_from(swept(scenario, measure), scenario.orders_per_session)
+    found = capacity_from_probes(swept(scenario, measure), scenario.orders_per_session)
     return found.orders_per_s, found.refused_per_s
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("scenario", "capacity"), [(QUICK, 27), (QUICK, 62)])
-def test_the_range_contains_a_planted_capacity_despite_stalls(scenario, capacity):
+def test_sweep_range_contains_the_known_capacity_despite_stalls(scenario, capacity):
     ranges = [planted_range(scenario, capacity, seed) for seed in range(20)]
     assert sum(low <= capacity <= high for low, high in ranges) >= 19
     assert all(capacity / 1.6 < low < high < capacity * 1.6 for low, high in ranges)
@@ -88,11 +90,11 @@ def test_only_the_ends_of_the_range_are_repeated():
     assert counts == {80: 1, 160: 1, 320: 1, 640: 1, 480: 2, 560: 1, 520: 2}
 
 
-def test_a_miss_that_one_stall_caused_is_overturned():
+def test_miss_caused_by_one_stall_is_overturned_by_repeats():
     def measure(rate, number):
         return made_probe(rate, rate <= 500 and number != 2)
 
-    found = capacity_from(swept(QUICK, measure), 0.5)
+    found = capacity_from_probes(swept(QUICK, measure), 0.5)
     assert found.orders_per_s <= 250 < found.refused_per_s
 
 
@@ -101,7 +103,7 @@ def test_a_rate_that_the_generator_cannot_offer_gives_a_lower_bound():
         return made_probe(rate, rate <= 200, [LATE_GENERATOR] * (rate > 200))
 
     probes = swept(STANDARD, measure)
-    found = capacity_from(probes, 0.5)
+    found = capacity_from_probes(probes, 0.5)
     assert (found.orders_per_s, found.refused_per_s) == (100, None)
     assert found.generator_cpu_share == 0.95
     assert max(Counter(probe.sessions_per_s for probe in probes).values()) == 2
@@ -110,8 +112,11 @@ def test_a_rate_that_the_generator_cannot_offer_gives_a_lower_bound():
 def test_an_invalid_probe_does_not_break_a_tie():
     tied = [made_probe(200), made_probe(200, False)]
     probes = [made_probe(100), *tied, made_probe(200, False, [LATE_GENERATOR])]
-    assert capacity_from(probes, 0.5).refused_per_s is None
-    assert capacity_from([*probes, made_probe(200, False)], 0.5).refused_per_s == 100
+    assert capacity_from_probes(probes, 0.5).refused_per_s is None
+    assert (
+        capacity_from_probes([*probes, made_probe(200, False)], 0.5).refused_per_s
+        == 100
+    )
 
 
 def test_the_bottleneck_is_the_busiest_server_at_the_missed_rate():
@@ -120,7 +125,7 @@ def test_the_bottleneck_is_the_busiest_server_at_the_missed_rate():
         ServerLoad("a", "web", 0.2, 0.2),
     ]
     probes = [made_probe(100), made_probe(120, False, servers=servers)]
-    assert capacity_from(probes, 0.5).bottleneck == servers[1]
+    assert capacity_from_probes(probes, 0.5).bottleneck == servers[1]
 
 
 @pytest.mark.parametrize(
@@ -130,7 +135,7 @@ def test_the_bottleneck_is_the_busiest_server_at_the_missed_rate():
 def test_a_missed_probe_is_invalid_if_the_machine_withheld_the_allowance(
     server_cores, machine_cores, is_valid
 ):
-    raw = simulated_probe(QUICK, Truth(orders_per_s_max=20), 80, 1)
+    raw = simulated_probe(QUICK, SyntheticSettings(orders_per_s_max=20), 80, 1)
     samples = [
         {
             "label": "",
@@ -142,7 +147,7 @@ def test_a_missed_probe_is_invalid_if_the_machine_withheld_the_allowance(
         }
         for at_s in range(7)
     ]
-    facts = raw.facts | {SERVER_CORES: 0.2}
+    facts = raw.facts | {SERVER_CORES_KEY: 0.2}
     raw = dataclasses.replace(raw, components=samples, facts=facts)
     probe = judge_probe(raw, QUICK, 1)
     assert (probe.sustained, probe.is_valid) == (False, is_valid)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from chandlery.bench.analysis.observations import blocks_of
+from chandlery.bench.analysis.observations import summarize_blocks
 from chandlery.bench.analysis.resources import baseline_cost
 from chandlery.bench.results.history import RawTrial
 from tests.bench.made_run import record
@@ -12,9 +12,9 @@ def block(at_s: float, transactions: int = 3) -> dict[str, object]:
     return {"final_ns": int(at_s * 1e9), "transactions": transactions}
 
 
-def test_intervals_and_the_longest_silence_are_found() -> None:
+def test_block_statistics_give_median_interval_and_longest_gap() -> None:
     seen = [block(s) for s in (-1, 1, 2, 3, 7.5, 8.5)] + [block(9.5, 8), block(99)]
-    blocks = blocks_of([*seen, {"signed_anew": 2}], load_s=50)
+    blocks = summarize_blocks([*seen, {"signed_anew": 2}], load_s=50)
     assert blocks is not None
     assert len(blocks.final_s) == 6
     assert blocks.median_interval_s == 1.0
@@ -22,17 +22,17 @@ def test_intervals_and_the_longest_silence_are_found() -> None:
     assert (blocks.transactions, blocks.largest, blocks.signed_anew) == (23, 8, 2)
 
 
-def test_a_world_without_blocks_has_none() -> None:
-    assert blocks_of([], 50) is None
+def test_block_statistics_are_none_without_blocks() -> None:
+    assert summarize_blocks([], 50) is None
 
 
-def test_what_verifying_took_is_counted_during_the_load_alone() -> None:
+def test_verification_cpu_is_counted_only_during_the_load() -> None:
     spent = [(-1, 3.0), (0.5, 4.0), (9.5, 6.5), (60, 9.0)]
     lines = [{"at_ns": int(s * 1e9), "verifying_cpu_s": cpu} for s, cpu in spent]
-    blocks = blocks_of([block(1), *lines], load_s=50)
+    blocks = summarize_blocks([block(1), *lines], load_s=50)
     assert blocks is not None
     assert blocks.verifying_cpu_s == 2.5
-    bare = blocks_of([block(1)], load_s=50)
+    bare = summarize_blocks([block(1)], load_s=50)
     assert bare is not None
     assert bare.verifying_cpu_s is None
 
@@ -59,7 +59,7 @@ def raw(*components: dict[str, object]) -> RawTrial:
     return RawTrial(records, [], list(components), [], [], None, {})
 
 
-def test_cpu_and_bytes_are_shared_among_the_orders_between_the_samples() -> None:
+def test_cpu_and_disk_writes_are_divided_by_baseline_orders() -> None:
     cost = baseline_cost(
         raw(
             sample("baseline_start", 2.0, {"a": 1.0, "b": 0.5}),
@@ -74,7 +74,7 @@ def test_cpu_and_bytes_are_shared_among_the_orders_between_the_samples() -> None
     assert cost.written_bytes_per_order == pytest.approx(20.0)
 
 
-def test_a_component_that_came_later_counts_from_its_birth() -> None:
+def test_component_started_during_the_baseline_counts_from_zero() -> None:
     cost = baseline_cost(
         raw(
             sample("baseline_start", 2.0, {"a": 1.0}),
@@ -85,7 +85,7 @@ def test_a_component_that_came_later_counts_from_its_birth() -> None:
     assert cost.cpu_s == pytest.approx(0.4)
 
 
-def test_without_both_edges_there_is_no_cost() -> None:
+def test_cost_is_none_without_both_baseline_samples() -> None:
     assert baseline_cost(raw(sample("baseline_start", 2.0, {"a": 1.0}))) is None
     empty: dict[str, object] = {"label": "baseline_end", "at_ns": 6, "components": []}
     assert baseline_cost(raw(sample("baseline_start", 2.0, {"a": 1}), empty)) is None

@@ -12,7 +12,7 @@ import pytest
 from chandlery.bench.capacity import allowance, quota
 from chandlery.bench.capacity.allowance import CpuLimiter, plan_allowance
 from chandlery.bench.capacity.quota import (
-    Hierarchy,
+    CgroupHierarchy,
     QuotaGroups,
     QuotaUnavailable,
     find_hierarchy,
@@ -20,7 +20,7 @@ from chandlery.bench.capacity.quota import (
 )
 from chandlery.bench.commands.compare import default_workers, size_warnings
 from chandlery.bench.load import workers
-from chandlery.bench.results.allowance import AFFINITY, QUOTA, Allowance
+from chandlery.bench.results.allowance import AFFINITY, QUOTA, CpuAllowance
 from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 
@@ -86,12 +86,12 @@ def test_the_benchmark_gets_every_thread_of_the_spare_cores(monkeypatch, tmp_pat
         (folder := tmp_path / f"cpu{number}" / "topology").mkdir(parents=True)
         (folder / "thread_siblings_list").write_text(f"{number % 3},{number % 3 + 3}")
     pinned = {}
-    monkeypatch.setattr(allowance, "TOPOLOGY", tmp_path)
+    monkeypatch.setattr(allowance, "CPU_TOPOLOGY_DIR", tmp_path)
     monkeypatch.setattr(allowance, "usable_cores", lambda: {*range(6)})
     monkeypatch.setattr(
         allowance, "_set_affinity", lambda pids, cores: pinned.update({pids[0]: cores})
     )
-    with CpuLimiter(Allowance(AFFINITY, 1.0)).limited({"db1": [-1], "app1": [-2]}):
+    with CpuLimiter(CpuAllowance(AFFINITY, 1.0)).limiting({"db1": [-1], "app1": [-2]}):
         assert pinned == {-1: [0], -2: [1], os.getpid(): [2, 5]}
 
 
@@ -107,7 +107,7 @@ def test_the_benchmark_gets_every_thread_of_the_spare_cores(monkeypatch, tmp_pat
 def test_a_target_that_gets_no_larger_servers_causes_a_warning(
     target, method, is_warned
 ):
-    assert any(size_warnings([parse_target(target)], Allowance(method))) == is_warned
+    assert any(size_warnings([parse_target(target)], CpuAllowance(method))) == is_warned
 
 
 @pytest.fixture
@@ -146,12 +146,12 @@ def wait_until(condition):
 
 def test_a_quota_throttles_a_process_tree_and_leaves_nothing_behind(hierarchy, server):
     before = [hierarchy.cgroup_of(pid) for pid in (*server, os.getpid())]
-    with CpuLimiter(Allowance(QUOTA, 0.05)) as limiter:
-        with limiter.limited({"db1": server[:1]}):
+    with CpuLimiter(CpuAllowance(QUOTA, 0.05)) as limiter:
+        with limiter.limiting({"db1": server[:1]}):
             (group,) = {hierarchy.cgroup_of(pid) for pid in server}
             assert hierarchy.cgroup_of(os.getpid()) == before[-1]
             wait_until(lambda: throttled_periods(group) > 2)
-        limit = group / ("cpu.max" if hierarchy.is_v2 else quota.V1_QUOTA)
+        limit = group / ("cpu.max" if hierarchy.is_v2 else quota.V1_QUOTA_FILE)
         assert limit.read_text().split()[0] in ("max", "-1")
     assert [hierarchy.cgroup_of(pid) for pid in (*server, os.getpid())] == before
     assert not group.parent.exists()
@@ -176,8 +176,8 @@ def test_affinity_separates_a_server_from_the_benchmark_and_is_undone(server):
     cores, before = allowance.physical_cores(), os.sched_getaffinity(0)
     if len(cores) < 2:
         pytest.skip("this needs two physical cores")
-    with CpuLimiter(Allowance(AFFINITY, 1.0)) as limiter:
-        with limiter.limited({"server": server[:1]}):
+    with CpuLimiter(CpuAllowance(AFFINITY, 1.0)) as limiter:
+        with limiter.limiting({"server": server[:1]}):
             assert [*map(os.sched_getaffinity, server)] == [{cores[0]}] * 2
             assert os.sched_getaffinity(0) & {*cores} == {*cores[1:]}
         assert [*map(os.sched_getaffinity, (*server, 0))] == [before] * 3
@@ -199,14 +199,14 @@ def unified(tmp_path, monkeypatch):
         "22 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw\n"
         f"30 24 0:26 / {mount} rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate\n"
     )
-    monkeypatch.setattr(quota, "PROC", tmp_path)
-    monkeypatch.setattr(quota, "CLEANER", "read -r _")
+    monkeypatch.setattr(quota, "PROC_DIR", tmp_path)
+    monkeypatch.setattr(quota, "CLEANUP_SCRIPT", "read -r _")
     return mount
 
 
 def test_cgroup_v2_quotas_go_below_the_nearest_cgroup_with_the_controller(unified):
     hierarchy = find_hierarchy()
-    assert hierarchy == Hierarchy(unified, "/", is_v2=True)
+    assert hierarchy == CgroupHierarchy(unified, "/", is_v2=True)
     with QuotaGroups(hierarchy) as groups:
         groups.add("db1", [])
         groups.limit("db1", 0.2)
@@ -239,7 +239,7 @@ def bus_calls(unified, tmp_path, monkeypatch):
         (tmp_path / str(os.getpid()) / "cgroup").write_text(f"0::/{name}\n")
         return subprocess.CompletedProcess(command, 0)
 
-    monkeypatch.setattr(quota, "SYSTEMD_RUNS", tmp_path)
+    monkeypatch.setattr(quota, "SYSTEMD_RUNTIME_DIR", tmp_path)
     monkeypatch.setattr(quota.shutil, "which", lambda name: name)
     monkeypatch.setattr(quota.subprocess, "run", start_scope)
     return calls
@@ -257,11 +257,11 @@ def test_a_missing_cpu_controller_is_requested_from_systemd(
     assert (scope / "cgroup.subtree_control").read_text() == "+cpu"
 
 
-def test_root_in_a_container_is_not_told_that_a_quota_needs_root(
+def test_quota_error_for_container_root_names_the_unwritable_cgroup(
     bus_calls, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(os, "geteuid", lambda: 0)
-    monkeypatch.setattr(quota, "SYSTEMD_RUNS", tmp_path / "missing")
+    monkeypatch.setattr(quota, "SYSTEMD_RUNTIME_DIR", tmp_path / "missing")
     with pytest.raises(QuotaUnavailable, match="no writable cgroup"):
         prepare_quota(0.2)
     assert not bus_calls

@@ -10,22 +10,22 @@ from unittest.mock import AsyncMock
 import pytest
 from dnslib import QTYPE, RR, A, DNSRecord
 
-from chandlery.bench.clients.http import Reply, RequestFailed
-from chandlery.bench.clients.nodes import Nodes
+from chandlery.bench.clients.http import JsonResponse, RequestFailed
+from chandlery.bench.clients.nodes import NodeClient
 from chandlery.bench.errors import BenchError
 from chandlery.bench.shop.central import (
     CentralAdapter,
-    Names,
-    SignedIn,
-    _read_admin,
-    _refused,
-    read_copies,
+    CustomerLogins,
+    EdgeResolver,
+    _classify_error_response,
+    _read_admin_file,
+    read_replica_states,
 )
 
 
-def reply(status: int, reason: str | None = None) -> Reply:
+def reply(status: int, reason: str | None = None) -> JsonResponse:
     body = None if reason is None else {"error": {"reason": reason, "message": "m"}}
-    return Reply(status, body, {})
+    return JsonResponse(status, body, {})
 
 
 @pytest.mark.parametrize(
@@ -45,19 +45,21 @@ def reply(status: int, reason: str | None = None) -> Reply:
         (reply(409, "reference_closed"), "failed", False),
     ],
 )
-def test_a_refused_purchase(answer: Reply, outcome: str, again: bool) -> None:
-    found = _refused(answer, is_write=True)
+def test_error_response_to_an_order_gives_outcome_and_retryability(
+    answer: JsonResponse, outcome: str, again: bool
+) -> None:
+    found = _classify_error_response(answer, is_write=True)
     assert (found.outcome.value, found.retryable) == (outcome, again)
-    assert _refused(answer, is_write=False).outcome.value == "failed"
+    assert _classify_error_response(answer, is_write=False).outcome.value == "failed"
 
 
-async def test_an_old_stock_is_no_evidence() -> None:
+async def test_audit_does_not_accept_a_stale_catalogue() -> None:
     """While the primary is down, the shop serves stale stock and reports its age."""
     shop = object.__new__(CentralAdapter)
-    shop._is_cached, shop._entrances = False, Nodes(["http://shop"])
+    shop._is_cached, shop._endpoints = False, NodeClient(["http://shop"])
     shelf = {"skus": []}
     for headers, is_old in (({}, False), ({"Age": "7"}, True), ({"age": "7"}, True)):
-        http = AsyncMock(**{"request.return_value": Reply(200, shelf, headers)})
+        http = AsyncMock(**{"request.return_value": JsonResponse(200, shelf, headers)})
         shop._http = http
         if is_old:
             with pytest.raises(BenchError, match="stale stock"):
@@ -69,11 +71,15 @@ async def test_an_old_stock_is_no_evidence() -> None:
 async def test_an_audit_during_which_an_order_commits_is_refused() -> None:
     shop = object.__new__(CentralAdapter)
     shop._orders_before, shop._is_cached = 0, False
-    shop._entrances = Nodes(["http://shop"])
-    shop._copies, shop._databases = AsyncMock(return_value=None), ()
-    shop._http = AsyncMock(**{"request.return_value": Reply(200, {"skus": []}, {})})
+    shop._endpoints = NodeClient(["http://shop"])
+    shop._query_replicas, shop._databases = AsyncMock(return_value=None), ()
+    shop._http = AsyncMock(
+        **{"request.return_value": JsonResponse(200, {"skus": []}, {})}
+    )
     bodies = [{"escrow": "5"}, {"orders": [], "next_after": None}, {"escrow": "7"}]
-    shop._as_admin = AsyncMock(side_effect=[Reply(200, body, {}) for body in bodies])
+    shop._admin_request = AsyncMock(
+        side_effect=[JsonResponse(200, body, {}) for body in bodies]
+    )
     with pytest.raises(BenchError, match="still commits"):
         await shop.audit()
 
@@ -90,17 +96,19 @@ async def test_an_audit_waits_until_a_former_primary_has_caught_up() -> None:
 
     async def as_admin(method, path):
         orders = ["before"] if states else ["before", "after"]
-        return Reply(200, {"escrow": "0", "orders": orders, "next_after": None}, {})
+        return JsonResponse(
+            200, {"escrow": "0", "orders": orders, "next_after": None}, {}
+        )
 
     shop = object.__new__(CentralAdapter)
     shop._orders_before = shop._escrow_before = shop._stock_before = 0
-    shop._copies, shop._databases = copies, ("db1", "db2")
-    shop._as_admin, shop._fact = as_admin, str
+    shop._query_replicas, shop._databases = copies, ("db1", "db2")
+    shop._admin_request, shop._stored_order = as_admin, str
     shop._settled_catalogue = AsyncMock(return_value={"skus": [{"stock": 0}]})
     assert (await shop.audit()).orders == ("before", "after")
 
 
-def test_a_broken_connection_counts_by_how_far_the_request_got() -> None:
+def test_connection_error_outcome_depends_on_whether_request_was_sent() -> None:
     refused = RequestFailed(ConnectionRefusedError("no"), sent=False)
     reset = RequestFailed(ConnectionResetError("gone"), sent=True)
     assert refused.answer(is_write=True).outcome.value == "failed"
@@ -113,19 +121,19 @@ def test_a_broken_connection_counts_by_how_far_the_request_got() -> None:
 @pytest.mark.parametrize(
     "content", [b'{"token": "s3cret\xe9"}', b'{"token": "s3cret"', b'["s3cret"]', b"{}"]
 )
-def test_a_damaged_file_of_the_rung_is_named_without_its_secrets(
+def test_corrupt_admin_file_error_names_the_file_without_secrets(
     tmp_path: Path, content: bytes
 ) -> None:
     (tmp_path / "admin.json").write_bytes(content)
     with pytest.raises(BenchError, match=r"admin\.json") as told:
-        _read_admin(tmp_path)
+        _read_admin_file(tmp_path)
     assert "s3cret" not in str(told.value)
 
 
-def test_a_reason_is_a_word_however_strange_the_answer() -> None:
+def test_malformed_error_response_gives_a_short_reason() -> None:
     deep = json.loads("[" * 900 + "]" * 900)
-    assert Reply(503, {"error": {"reason": deep}}, {}).reason == "http_503"
-    assert len(Reply(503, {"error": {"reason": "x" * 10**6}}, {}).reason) < 300
+    assert JsonResponse(503, {"error": {"reason": deep}}, {}).reason == "http_503"
+    assert len(JsonResponse(503, {"error": {"reason": "x" * 10**6}}, {}).reason) < 300
 
 
 # The client queries each database replica and waits for it to catch up.
@@ -149,24 +157,24 @@ class Shop:
 
 
 async def told(shop: Shop, catch_up_s: float = 5.0) -> dict[str, tuple[int, str]]:
-    found = await read_copies(shop, NAMES, catch_up_s)
+    found = await read_replica_states(shop, NAMES, catch_up_s)
     return {one.component: (one.orders, one.digest) for one in found}
 
 
-async def test_each_copy_is_a_witness_once_it_has_replayed_the_log() -> None:
+async def test_each_replica_reports_its_state_after_replaying_the_wal() -> None:
     behind = [copy(100), copy(90, 4, "6"), None]
     shop = Shop(behind, [copy(120), copy(110), copy(100)])
     assert await told(shop) == dict.fromkeys(NAMES, (5, "7"))
 
 
-async def test_one_that_holds_something_else_is_told() -> None:
+async def test_replica_with_different_orders_is_reported() -> None:
     shop = Shop([copy(100), copy(100), copy(100, 4, "6")])
     assert (await told(shop, 0.0))["db3"] == (4, "6")
 
 
 async def test_stale_and_unreachable_replicas_are_named_with_the_reason() -> None:
     shop = Shop([copy(100), copy(90, 4, "6"), None, None])
-    found = await read_copies(shop, NAMES, 0.0)
+    found = await read_replica_states(shop, NAMES, 0.0)
     assert [one.component for one in found] == [*NAMES, "replica 4"]
     assert [one.orders for one in found] == [5, -1, -1, -1]
     assert "behind" in found[1].position
@@ -177,7 +185,7 @@ async def test_a_rejoining_replica_is_awaited_beyond_the_limit_without_progress(
     None
 ):
     shop = Shop(*[[copy(100), None]] * 4, [copy(100), copy(100)])
-    found = await read_copies(shop, NAMES, 1.0, AsyncMock(return_value=True))
+    found = await read_replica_states(shop, NAMES, 1.0, AsyncMock(return_value=True))
     assert [one.orders for one in found] == [5, 5]
 
 
@@ -185,17 +193,17 @@ async def test_the_diverged_wal_of_a_former_primary_makes_no_replica_stale() -> 
     bodies = [
         {"primary": copy(at), "copies": [copy(at), copy(100)]} for at in (900, 100)
     ]
-    found = await read_copies(AsyncMock(side_effect=bodies), NAMES)
+    found = await read_replica_states(AsyncMock(side_effect=bodies), NAMES)
     assert [one.orders for one in found] == [5, 5]
 
 
-async def test_a_shop_with_one_database_has_no_copies() -> None:
-    assert await read_copies(Shop([]), NAMES) == ()
+async def test_single_database_shop_reports_no_replicas() -> None:
+    assert await read_replica_states(Shop([]), NAMES) == ()
 
     async def unknown() -> None:
         return None
 
-    assert await read_copies(unknown, NAMES) == ()
+    assert await read_replica_states(unknown, NAMES) == ()
 
 
 # Edges are resolved from the customer's region and cached for the TTL.
@@ -228,7 +236,7 @@ class NameServer(asyncio.DatagramProtocol):
         self.transport.sendto(reply.pack(), addr)
 
 
-async def serve(ttl_s: int) -> tuple[NameServer, Names]:
+async def serve(ttl_s: int) -> tuple[NameServer, EdgeResolver]:
     loop = asyncio.get_running_loop()
     server = NameServer(ttl_s)
     transport, _ = await loop.create_datagram_endpoint(
@@ -240,10 +248,10 @@ async def serve(ttl_s: int) -> tuple[NameServer, Names]:
         "name_servers": [f"127.0.0.1:{port}"],
         "networks": NETWORKS,
     }
-    return server, Names(dns, 8080)
+    return server, EdgeResolver(dns, 8080)
 
 
-async def test_every_customer_asks_from_its_own_region() -> None:
+async def test_customer_resolves_dns_from_its_own_region() -> None:
     server, names = await serve(ttl_s=60)
     assert await names.base_url(0) == "http://127.0.1.1:8080"
     assert await names.base_url(1) == "http://127.0.1.2:8080"
@@ -252,7 +260,7 @@ async def test_every_customer_asks_from_its_own_region() -> None:
     server.transport.close()
 
 
-async def test_an_answer_that_is_too_old_is_asked_for_again() -> None:
+async def test_expired_dns_answer_is_queried_again() -> None:
     server, names = await serve(ttl_s=0)
     assert await names.base_url(0) == "http://127.0.1.1:8080"
     server.edges["127.1"] = "127.0.1.2"
@@ -260,7 +268,7 @@ async def test_an_answer_that_is_too_old_is_asked_for_again() -> None:
     server.transport.close()
 
 
-async def test_many_customers_of_a_region_ask_once() -> None:
+async def test_concurrent_customers_in_a_region_share_one_dns_query() -> None:
     server, names = await serve(ttl_s=60)
     urls = await asyncio.gather(*(names.base_url(2 * n) for n in range(50)))
     assert set(urls) == {"http://127.0.1.1:8080"}
@@ -268,7 +276,7 @@ async def test_many_customers_of_a_region_ask_once() -> None:
     server.transport.close()
 
 
-async def test_what_is_no_answer_is_as_good_as_none() -> None:
+async def test_invalid_dns_response_resolves_to_no_address() -> None:
     server, names = await serve(ttl_s=60)
     server.datagram_received = lambda data, addr: server.transport.sendto(b"?", addr)  # type: ignore[method-assign]
     assert await names.base_url(0) is None
@@ -280,7 +288,7 @@ async def test_a_silent_name_server_delays_only_the_first_lookup() -> None:
     servers[0].is_silent = True
     ports = [server.transport.get_extra_info("sockname")[1] for server in servers]
     addresses = [f"127.0.0.1:{port}" for port in ports]
-    names = Names(
+    names = EdgeResolver(
         {"name": "shop.test", "name_servers": addresses, "networks": NETWORKS}, 80
     )
     assert [await names.address(0) for _ in range(3)] == ["127.0.1.1"] * 3
@@ -295,7 +303,7 @@ async def test_without_name_servers_the_last_answer_is_used(
     server, names = await serve(ttl_s=0)
     assert await names.base_url(0) == "http://127.0.1.1:8080"
     server.is_silent = True
-    monkeypatch.setattr("chandlery.bench.shop.central.TIMEOUT_S", 0.05)
+    monkeypatch.setattr("chandlery.bench.shop.central.QUERY_TIMEOUT_S", 0.05)
     assert await names.base_url(0) == "http://127.0.1.1:8080"
     assert await names.base_url(1) is None, "never resolved"
     server.transport.close()
@@ -333,12 +341,12 @@ class Accounts:
         }
 
 
-async def test_whoever_is_signed_out_signs_in_again_once_for_the_whole_page() -> None:
+async def test_expired_logins_are_renewed_with_one_request_per_page() -> None:
     shop = Accounts()
-    shoppers = SignedIn(shop)
+    shoppers = CustomerLogins(shop)
     await shoppers.create(1500, lambda text: None)
     first, last = shoppers.headers(3), shoppers.headers(1200)
-    accounts = dict(shoppers.numbers)
+    accounts = dict(shoppers.customer_by_account)
     assert sorted(accounts.values()) == list(range(1500))
     refused = [shoppers.headers(n) for n in range(50)]
     renewals = [shoppers.renew(n, headers) for n, headers in enumerate(refused)]
@@ -348,17 +356,17 @@ async def test_whoever_is_signed_out_signs_in_again_once_for_the_whole_page() ->
     assert "delivery" not in shop.asked[2], "their addresses stay as they changed them"
     assert shoppers.headers(3) != first
     assert shoppers.headers(1200) == last
-    assert shoppers.numbers == accounts
+    assert shoppers.customer_by_account == accounts
     await shoppers.close()
 
 
-async def test_sessions_are_renewed_before_they_end(
+async def test_login_sessions_are_renewed_before_they_expire(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("chandlery.bench.shop.central.RENEWED_AFTER_S", 0.01)
-    monkeypatch.setattr("chandlery.bench.shop.central.RETRY_S", 0.01)
+    monkeypatch.setattr("chandlery.bench.shop.central.LOGIN_RENEWAL_S", 0.01)
+    monkeypatch.setattr("chandlery.bench.shop.central.RENEWAL_RETRY_S", 0.01)
     shop = Accounts()
-    shoppers = SignedIn(shop)
+    shoppers = CustomerLogins(shop)
     await shoppers.create(2, lambda text: None)
     before = shoppers.headers(1)
     shop.is_dead = True

@@ -11,12 +11,12 @@ from chandlery.bench.clients.wallets import Account
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import Outcome
 from chandlery.bench.shop.chain import ChainAdapter, first_order
-from chandlery.bench.shop.contract import Shop
+from chandlery.bench.shop.contract import ShopContract
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.schedule import Session, Step, make_plan
 
 if TYPE_CHECKING:
-    from chandlery.bench.clients.nodes import Nodes
+    from chandlery.bench.clients.nodes import NodeClient
 
 
 SHELF = [{"price": 5, "stock": 3}] * 4
@@ -33,9 +33,9 @@ class Node:
         return ["0x"] * len(calls)
 
 
-async def test_browsing_reads_names_and_every_shelf_in_one_request() -> None:
-    shop, node = Shop("0x" + "11" * 20), Node()
-    shop.take_shelves([SHELF] * 5, scents=2)
+async def test_browsing_reads_the_catalogue_and_all_stock_in_one_request() -> None:
+    shop, node = ShopContract("0x" + "11" * 20), Node()
+    shop.update_catalogue([SHELF] * 5, scents=2)
     adapter = ChainAdapter(["http://127.0.0.1:1"], ["node1"], shop, [], "aiohttp")
     adapter.client._nodes.batch = node.batch
     step = Step("browse", 0.0, 0, 1, "")
@@ -47,10 +47,10 @@ async def test_browsing_reads_names_and_every_shelf_in_one_request() -> None:
     assert asked == [shop.view("catalogue"), *shelves]
 
 
-def test_receipts_and_health_are_asked_for_outside_the_line_of_shoppers() -> None:
-    shop = Shop("0x" + "11" * 20)
+def test_receipt_and_health_requests_use_a_separate_connection_pool() -> None:
+    shop = ShopContract("0x" + "11" * 20)
     adapter = ChainAdapter(["http://127.0.0.1:1"], ["node1"], shop, [], "aiohttp")
-    for asking in (adapter.client.watcher, adapter.client._health):
+    for asking in (adapter.client.watcher, adapter.client._health_checker):
         assert asking._nodes._http is not adapter.client._nodes._http
 
 
@@ -74,22 +74,22 @@ class Told:
     ("price", "advised", "tip"),
     [(10**9, 10**8, 10**8), (0, 10**9, 0), (1000, 10**9, 1000 * FEE_HEADROOM)],
 )
-async def test_a_tip_is_never_above_the_fee_that_gas_may_cost(
+async def test_priority_fee_never_exceeds_the_maximum_fee(
     price: int, advised: int, tip: int
 ) -> None:
     block = {"baseFeePerGas": "0x7"}
     told = Told(block, eth_gasPrice=price, eth_maxPriorityFeePerGas=advised)
-    fees = await read_fees(cast("Nodes", told))
+    fees = await read_fees(cast("NodeClient", told))
     assert (fees.chain_id, fees.max_fee) == (7, price * FEE_HEADROOM)
     assert fees.priority_fee == tip <= fees.max_fee
 
 
-async def test_without_a_base_fee_gas_has_its_price() -> None:
-    fees = await read_fees(cast("Nodes", Told({}, eth_gasPrice=5)))
+async def test_chain_without_base_fee_uses_a_legacy_gas_price() -> None:
+    fees = await read_fees(cast("NodeClient", Told({}, eth_gasPrice=5)))
     assert (fees.max_fee, fees.priority_fee) == (5, None)
 
 
-def test_the_first_order_is_that_of_the_earliest_visit_that_has_one() -> None:
+def test_first_order_comes_from_the_earliest_session_that_orders() -> None:
     plan = make_plan(load_scenario(find_scenario("quick")), 2, 90)
     found = first_order(plan)
     assert found is not None
@@ -103,7 +103,9 @@ def test_the_first_order_is_that_of_the_earliest_visit_that_has_one() -> None:
 @pytest.mark.parametrize(
     "text", ['[{"private_key": "%s"}]', '{"private_keys": ["%s"]}']
 )
-def test_funders_are_read_as_other_tools_write_them(text: str, tmp_path: Path) -> None:
+def test_funder_accounts_are_read_in_other_tools_formats(
+    text: str, tmp_path: Path
+) -> None:
     path = tmp_path / "accounts.json"
     path.write_text(text % ("07" * 32))
     with_0x = tmp_path / "with-0x.json"
@@ -112,7 +114,9 @@ def test_funders_are_read_as_other_tools_write_them(text: str, tmp_path: Path) -
     assert account.address == same.address == Account(bytes([7]) * 32).address
 
 
-def test_a_list_in_an_old_code_page_is_refused_without_its_keys(tmp_path: Path) -> None:
+def test_non_utf8_accounts_file_is_rejected_without_showing_keys(
+    tmp_path: Path,
+) -> None:
     path = tmp_path / "accounts.json"
     text = f'[{{"name": "André", "private_key": "0x{"07" * 32}"}}]'
     path.write_bytes(text.encode("cp1252"))

@@ -24,9 +24,9 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.load.factory import make_adapter
 from chandlery.bench.results.samples import Attempt, Outcome, Record
 from chandlery.bench.targets.launch import (
-    Child,
+    ChildProcess,
     Launcher,
-    Running,
+    RunningTarget,
     TargetError,
     console_command,
 )
@@ -46,7 +46,7 @@ QUICK = dataclasses.replace(load_scenario(find_scenario("quick")), customers=CUS
 
 @asynccontextmanager
 async def shopping(
-    running: Running, client: str
+    running: RunningTarget, client: str
 ) -> AsyncIterator[tuple[Adapter, list[Session]]]:
     """Yield an open adapter for a running target, provisioned for a few sessions."""
     adapter = make_adapter(running.descriptor, running.folder, client)
@@ -102,7 +102,7 @@ async def shop(name: str, logs: Path, client: str = CLIENTS[0]) -> None:
         await launcher.stop()
 
 
-async def shop_at(running: Running, client: str) -> None:
+async def shop_at(running: RunningTarget, client: str) -> None:
     """Check purchases, a retry and an audit against the running target."""
     name = running.name
     async with shopping(running, client) as (adapter, plan):
@@ -147,19 +147,21 @@ async def shop_at(running: Running, client: str) -> None:
 async def dev_chain(logs: Path, *words: str) -> AsyncIterator[str]:
     """Run a dev chain in a subprocess, without a launcher, and yield its URL."""
     log = logs / "dev.log"
-    child = Child([*console_command(), "dev", "--port", "0", "--quiet", *words], log)
+    child = ChildProcess(
+        [*console_command(), "dev", "--port", "0", "--quiet", *words], log
+    )
     await child.start()
     try:
         async with asyncio.timeout(30):
             while "Listening on" not in log.read_text():
-                assert child.exit_code is None, child.last_words()
+                assert child.exit_code is None, child.log_tail()
                 await asyncio.sleep(0.05)
         yield log.read_text().split("Listening on ")[1].split()[0]
     finally:
         await child.stop()
 
 
-async def test_any_json_rpc_endpoint_is_a_target_by_its_url(tmp_path: Path) -> None:
+async def test_any_json_rpc_endpoint_can_be_benchmarked_by_url(tmp_path: Path) -> None:
     async with dev_chain(tmp_path) as url:
         await shop(f"chain={url}", tmp_path)
         # Run again on the same chain, like a second trial, with a new shop and two
@@ -190,7 +192,7 @@ async def geth(logs: Path, *words: str) -> AsyncIterator[str]:
     log = logs / "geth.log"
     quiet = ["--port", "0", "--authrpc.port", "0", "--nodiscover", "--ipcdisable"]
     where = ["--datadir", str(logs / "geth"), "--http", "--http.port", "0"]
-    child = Child(
+    child = ChildProcess(
         [str(GETH), "--dev", "--dev.period", "1", *quiet, *where, *words], log
     )
     await child.start()
@@ -201,7 +203,7 @@ async def geth(logs: Path, *words: str) -> AsyncIterator[str]:
                     r"HTTP server started.*endpoint=(\S+)", log.read_text()
                 )
             ):
-                assert child.exit_code is None, child.last_words()
+                assert child.exit_code is None, child.log_tail()
                 await asyncio.sleep(0.05)
         yield f"http://{found[1]}"
     finally:
@@ -209,7 +211,7 @@ async def geth(logs: Path, *words: str) -> AsyncIterator[str]:
 
 
 @pytest.mark.skipif(GETH is None, reason="no geth on the PATH, which is optional")
-async def test_geth_is_a_target_by_its_url(tmp_path: Path) -> None:
+async def test_geth_can_be_benchmarked_by_its_url(tmp_path: Path) -> None:
     """geth's dev account pays. The URL has no WebSocket, so the client polls, and
     fetches receipts per block.
     """
@@ -262,7 +264,7 @@ async def serving(
         await runner.cleanup()
 
 
-async def test_a_chain_that_speaks_plain_http_alone_is_polled(tmp_path: Path) -> None:
+async def test_chain_without_websocket_support_is_polled(tmp_path: Path) -> None:
     async with dev_chain(tmp_path) as url, plain_front(url) as (front, asked):
         await shop(f"chain={front}", tmp_path)
     assert asked["eth_subscribe"] == 0
@@ -274,14 +276,14 @@ async def test_a_chain_that_speaks_plain_http_alone_is_polled(tmp_path: Path) ->
 OTHER_MNEMONIC = "legal winner thank year wave sausage worth useful " * 2
 
 
-async def test_where_a_node_holds_keys_itself_it_pays_on_a_development_chain(
+async def test_node_managed_account_funds_the_run_on_a_development_chain(
     tmp_path: Path,
 ) -> None:
     async with dev_chain(tmp_path, "--mnemonic", OTHER_MNEMONIC) as url:
         await shop(f"chain={url}", tmp_path)
 
 
-async def test_on_any_other_chain_no_node_is_made_to_pay_and_it_says_what_to_name(
+async def test_unfunded_run_on_other_chains_fails_with_accounts_hint(
     tmp_path: Path,
 ) -> None:
     words = ("--mnemonic", OTHER_MNEMONIC, "--chain-id", "77")
@@ -297,7 +299,7 @@ async def test_on_any_other_chain_no_node_is_made_to_pay_and_it_says_what_to_nam
 @pytest.mark.parametrize(
     ("name", "world"), [("single", "central"), ("validators-1", "chain")]
 )
-async def test_a_shopper_a_retry_and_an_audit_come_out_alike_also_by_a_descriptor(
+async def test_session_retry_and_audit_behave_alike_through_a_descriptor(
     name: str, world: str, tmp_path: Path
 ) -> None:
     first, second = (INSTALLED * 2)[:2]

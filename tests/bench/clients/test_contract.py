@@ -12,21 +12,25 @@ from eth_account import Account as Reference
 
 from chandlery.bench.clients import nodes as heights
 from chandlery.bench.clients.http import RequestFailed
-from chandlery.bench.clients.interface import Answer, Operation
-from chandlery.bench.clients.nodes import Nodes, RpcRefusal, all_reach
-from chandlery.bench.clients.state import agreeing, read_logs
-from chandlery.bench.clients.wallets import Account, Call, Fees, Wallets
-from chandlery.bench.commands.sustained.sending import Progress, followed, settled
+from chandlery.bench.clients.interface import AttemptResult, Operation
+from chandlery.bench.clients.nodes import NodeClient, RpcRefusal, wait_for_all_nodes
+from chandlery.bench.clients.state import largest_agreeing_group, read_logs
+from chandlery.bench.clients.wallets import Account, Fees, TransactionCall, Wallets
+from chandlery.bench.commands.sustained.sending import (
+    Progress,
+    tracking_receipts,
+    wait_until_settled,
+)
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import Outcome
 from chandlery.bench.shop.chain import ChainAdapter
 from chandlery.bench.shop.contract import (
-    PLACED,
-    Shop,
-    order_in,
-    placed_of,
+    ORDER_PLACED_TOPIC,
+    ShopContract,
+    decode_order_placed,
+    order_from_logs,
     read_height,
-    read_witnesses,
+    read_node_states,
 )
 from chandlery.bench.shop.data import Design
 from chandlery.bench.workload.declared import NO_LIMITS
@@ -40,7 +44,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-SHOP = Shop("0x" + "11" * 20)
+SHOP = ShopContract("0x" + "11" * 20)
 
 
 class Stingy:
@@ -64,22 +68,20 @@ class Stingy:
         return logs
 
 
-async def test_a_span_that_is_refused_is_asked_for_in_parts_and_stays_in_order() -> (
-    None
-):
+async def test_refused_log_range_is_split_and_results_stay_in_order() -> None:
     node = Stingy(most=30)
-    found = await read_logs(cast("Nodes", node), {}, 100, 149)
+    found = await read_logs(cast("NodeClient", node), {}, 100, 149)
     assert found == [f"{n}/{k}" for n in range(100, 150) for k in range(3)]
     told = [(a, b) for a, b in node.asked if 3 * (b - a + 1) <= 30]
     assert len(told) == 8
 
 
-async def test_a_single_block_that_is_refused_is_an_error() -> None:
+async def test_refused_single_block_log_query_raises_an_error() -> None:
     with pytest.raises(RpcRefusal, match="too many results"):
-        await read_logs(cast("Nodes", Stingy(most=2)), {}, 7, 20)
+        await read_logs(cast("NodeClient", Stingy(most=2)), {}, 7, 20)
 
 
-class Catching(Nodes):
+class Catching(NodeClient):
     """Fake nodes that each advance one block per height query, up to their final
     height. Each block holds one order.
     """
@@ -113,24 +115,24 @@ class Catching(Nodes):
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give up immediately on a node that makes no progress."""
     monkeypatch.setattr(heights, "POLL_S", 0)
-    monkeypatch.setattr(heights, "STILL_S", 0)
+    monkeypatch.setattr(heights, "STALL_TIMEOUT_S", 0)
 
 
 NAMES = ["node1", "node2", "node3"]
 
 
-async def test_a_node_that_was_killed_is_waited_for_and_not_believed_alone(
+async def test_audit_waits_for_a_restarted_node_to_catch_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(heights, "POLL_S", 0)
     nodes = Catching(now=[3, 9, 8], last=[9, 9, 9])
     height = await read_height(nodes)
     assert height == 9
-    told = await read_witnesses(nodes, SHOP, NAMES, height)
+    told = await read_node_states(nodes, SHOP, NAMES, height)
     assert {(w.orders, w.position, w.digest) for w in told} == {(9, "block 9", "0xa9")}
 
 
-async def test_what_a_dead_node_had_shown_is_asked_of_the_others() -> None:
+async def test_height_seen_on_a_dead_node_is_kept_as_minimum() -> None:
     nodes = Catching(now=[5, 5, 7], last=[7, 7, 7])
     nodes.dead.add(2)
     assert await read_height(nodes, seen=7) == 7
@@ -140,39 +142,41 @@ async def test_what_a_dead_node_had_shown_is_asked_of_the_others() -> None:
 
 
 @pytest.mark.usefixtures("impatient")
-async def test_orders_are_read_from_the_most_that_agree_and_others_are_named() -> None:
+async def test_orders_are_read_from_the_largest_group_of_agreeing_nodes() -> None:
     nodes = Catching(now=[4, 9, 9], last=[4, 9, 9])
-    told = await read_witnesses(nodes, SHOP, NAMES, 9)
+    told = await read_node_states(nodes, SHOP, NAMES, 9)
     assert mentions(told[0].position, "behind", "4 of 9")
     nodes.read.clear()
-    await agreeing(nodes, told).anywhere("eth_getBlockByNumber", "0x9")
+    await largest_agreeing_group(nodes, told).call_any_node(
+        "eth_getBlockByNumber", "0x9"
+    )
     assert nodes.read == [1]
 
     nodes = Catching(now=[9, 9, 9], last=[9, 9, 9])
     nodes.forked.add(0)
-    told = await read_witnesses(nodes, SHOP, NAMES, 9)
-    await agreeing(nodes, told).anywhere("eth_getBlockByNumber", "0x9")
+    told = await read_node_states(nodes, SHOP, NAMES, 9)
+    await largest_agreeing_group(nodes, told).call_any_node(
+        "eth_getBlockByNumber", "0x9"
+    )
     assert nodes.read[-1] == 1
 
     nodes.dead |= {0, 1, 2}
-    told = await read_witnesses(nodes, SHOP, NAMES, 9)
+    told = await read_node_states(nodes, SHOP, NAMES, 9)
     with pytest.raises(BenchError, match="node1 does not answer: ConnectionRefused"):
-        agreeing(nodes, told)
+        largest_agreeing_group(nodes, told)
 
 
-async def test_shoppers_come_when_every_node_that_answers_knows_them(
+async def test_setup_waits_until_every_responding_node_has_caught_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(heights, "POLL_S", 0)
     nodes = Catching(now=[9, 2, 0], last=[9, 9, 9])
     nodes.dead.add(2)
-    await all_reach(nodes, 9)
+    await wait_for_all_nodes(nodes, 9)
     assert nodes.now == [9, 9, 0]
 
 
-async def test_a_constant_load_is_followed_past_the_death_of_the_node_it_asked() -> (
-    None
-):
+async def test_receipt_tracking_fails_over_without_counting_blocks_twice() -> None:
     """The next node may be behind, but no block may be counted twice."""
     nodes = Catching(now=[4, 2], last=[6, 8])
 
@@ -185,8 +189,8 @@ async def test_a_constant_load_is_followed_past_the_death_of_the_node_it_asked()
         return await real(node, method, *params)
 
     nodes.call = call  # type: ignore[method-assign]
-    async with followed(nodes, progress):
-        await settled(lambda: len(progress.final) == 4, 30)
+    async with tracking_receipts(nodes, progress):
+        await wait_until_settled(lambda: len(progress.final) == 4, 30)
     assert progress.blocks == 4
     assert sorted(progress.final) == ["0x5", "0x6", "0x7", "0x8"]
 
@@ -196,8 +200,8 @@ async def test_a_constant_load_is_followed_past_the_death_of_the_node_it_asked()
 STEP = Step("place_order", 0.0, 0, 1, "ab")
 
 
-def call_of(session: Session, position: int) -> Call:
-    return Call(bytes(20), session.number, b"", 21_000)
+def call_of(session: Session, position: int) -> TransactionCall:
+    return TransactionCall(bytes(20), session.number, b"", 21_000)
 
 
 def visits(*numbers: int) -> list[Session]:
@@ -206,21 +210,21 @@ def visits(*numbers: int) -> list[Session]:
 
 
 def wallets(plan: list[Session]) -> Wallets:
-    made = Wallets([Account.derived("seed", 0)], Fees(1, 100, 1))
-    made.sign_plan(plan, ("place_order",), call_of)
+    made = Wallets([Account.from_seed("seed", 0)], Fees(1, 100, 1))
+    made.presign_plan(plan, ("place_order",), call_of)
     return made
 
 
-def test_what_was_signed_beforehand_is_used_in_the_order_of_the_plan() -> None:
+def test_presigned_transactions_are_used_in_schedule_order() -> None:
     plan = visits(1, 2, 3)
     made = wallets(plan)
     nonces = []
     for session in plan:
         signed = made.transaction(session, 0, call_of)
-        made.sent(signed)
+        made.mark_sent(signed)
         nonces.append(signed.nonce)
     assert nonces == [0, 1, 2]
-    assert made.signed_anew == 0
+    assert made.resigned_count == 0
 
 
 def test_orders_are_signed_in_the_order_in_which_they_will_be_due() -> None:
@@ -231,19 +235,19 @@ def test_orders_are_signed_in_the_order_in_which_they_will_be_due() -> None:
     ]
     made = wallets(plan)
     for session in (quick, slow):
-        made.sent(made.transaction(session, 1, call_of))
-    assert (made.signed_count, made.signed_anew) == (2, 0)
+        made.mark_sent(made.transaction(session, 1, call_of))
+    assert (made.signed_count, made.resigned_count) == (2, 0)
 
 
-def test_a_retry_is_the_same_bytes() -> None:
+def test_retry_reuses_the_same_signed_transaction() -> None:
     (session,) = plan = visits(1)
     made = wallets(plan)
     first = made.transaction(session, 0, call_of)
-    made.sent(first)
+    made.mark_sent(first)
     assert made.transaction(session, 0, call_of) is first
 
 
-def test_two_visits_at_the_same_time_never_share_a_nonce() -> None:
+def test_concurrent_sessions_never_share_a_nonce() -> None:
     first, second = plan = visits(1, 2)
     made = wallets(plan)
     one = made.transaction(first, 0, call_of)
@@ -253,7 +257,7 @@ def test_two_visits_at_the_same_time_never_share_a_nonce() -> None:
     assert (one.nonce, other.nonce) == (0, 1)
 
 
-def test_the_nonce_of_what_no_node_ever_took_is_used_again() -> None:
+def test_nonce_of_a_transaction_no_node_accepted_is_reused() -> None:
     first, second = plan = visits(1, 2)
     made = wallets(plan)
     one = made.transaction(first, 0, call_of)
@@ -262,31 +266,33 @@ def test_the_nonce_of_what_no_node_ever_took_is_used_again() -> None:
     other = made.transaction(second, 0, call_of)
     assert other.nonce == one.nonce == 0
     assert other.digest != one.digest
-    assert made.signed_anew == 1
-    made.sent(other)
+    assert made.resigned_count == 1
+    made.mark_sent(other)
     again = made.transaction(first, 0, call_of)
     assert again.nonce == 1, "the first visit tries again, behind the second"
 
 
-def test_what_may_have_been_taken_is_sent_again_before_what_comes_after() -> None:
+def test_possibly_accepted_transaction_is_resent_before_later_nonces() -> None:
     first, second = plan = visits(1, 2)
     made = wallets(plan)
     one = made.transaction(first, 0, call_of)
-    made.sent(one)
+    made.mark_sent(one)
     other = made.transaction(second, 0, call_of)
-    assert made.rebroadcast(0, other.nonce) == [one]
-    made.sent(one, node=2)
-    assert made.rebroadcast(0, other.nonce, node=1) == [one]
-    assert made.rebroadcast(0, other.nonce, node=2) == [], "it has it already"
-    made.resolved(0, one)
-    assert made.rebroadcast(0, other.nonce) == []
+    assert made.pending_to_resend(0, other.nonce) == [one]
+    made.mark_sent(one, node=2)
+    assert made.pending_to_resend(0, other.nonce, node=1) == [one]
+    assert made.pending_to_resend(0, other.nonce, node=2) == [], "it has it already"
+    made.mark_resolved(0, one)
+    assert made.pending_to_resend(0, other.nonce) == []
 
 
-async def test_what_another_visit_may_still_hand_in_has_not_certainly_failed() -> None:
+async def test_outcome_is_unknown_if_another_session_may_resend_the_order() -> None:
     first, second = plan = visits(1, 2)
     made = wallets(plan)
     nobody = [f"http://{CLOSED_PORT}"]
-    adapter = ChainAdapter(nobody, ["node1"], Shop("0x" + "11" * 20), [], "aiohttp")
+    adapter = ChainAdapter(
+        nobody, ["node1"], ShopContract("0x" + "11" * 20), [], "aiohttp"
+    )
     adapter.client.wallets = made
     await adapter.client._nodes.open()
     try:
@@ -302,7 +308,7 @@ async def test_what_another_visit_may_still_hand_in_has_not_certainly_failed() -
         await adapter.client._nodes.close()
 
 
-class Pools(Nodes):
+class Pools(NodeClient):
     """Fake nodes that produce no blocks. `answers` holds their rejections by nonce."""
 
     def __init__(self) -> None:
@@ -337,7 +343,7 @@ class Impatient:
         self.adapter.client._nodes = self.adapter.client.watcher._nodes = self.nodes
         self.adapter.client.wallets = self.wallets = wallets(self.plan)
 
-    async def orders(self, visit: int, node: int = 0) -> Answer | None:
+    async def orders(self, visit: int, node: int = 0) -> AttemptResult | None:
         """Place an order. Return None if it was accepted, or else the result."""
         operation = Operation(self.plan[visit], 0, STEP, None, attempt=1 + node)
         with suppress(TimeoutError):
@@ -347,7 +353,7 @@ class Impatient:
         return None
 
 
-async def test_what_a_node_lacks_goes_there_in_one_request_and_once() -> None:
+async def test_transactions_missing_at_a_node_are_resent_once_in_one_batch() -> None:
     customer = Impatient()
     customer.nodes.answers = {1: "Already known"}
     for visit, node in enumerate((0, 0, 0, 1, 1)):
@@ -355,24 +361,24 @@ async def test_what_a_node_lacks_goes_there_in_one_request_and_once() -> None:
     assert customer.nodes.nonces == [[0], [1], [2], [0, 1, 2, 3], [4]]
 
 
-async def test_of_more_than_a_request_holds_the_oldest_go_first() -> None:
+async def test_oldest_transactions_are_resent_first_when_batch_is_full() -> None:
     customer = Impatient()
     for visit in range(52):
         await customer.orders(visit, node=visit // 50)
     assert customer.nodes.nonces[50:] == [[*range(39), 50], [*range(39, 50), 51]]
 
 
-async def test_what_became_final_after_its_visit_left_is_not_sent_again() -> None:
+async def test_transaction_finalized_after_its_session_ended_is_not_resent() -> None:
     customer = Impatient()
     await customer.orders(0)
     signed = customer.wallets.transaction(customer.plan[0], 0, call_of)
     receipt = {"blockNumber": "0x1", "status": "0x1", "logs": []}
-    customer.adapter.client.watcher._resolve(
+    customer.adapter.client.watcher._resolve_receipt(
         {**receipt, "transactionHash": signed.digest}, 0
     )
     await customer.orders(1, node=1)
     assert customer.nodes.nonces == [[0], [1]]
-    assert customer.wallets.rebroadcast(0, 1) == []
+    assert customer.wallets.pending_to_resend(0, 1) == []
 
 
 @pytest.mark.parametrize(
@@ -398,13 +404,15 @@ async def test_an_earlier_order_is_sent_again_only_while_the_node_needs_it(
     ],
 )
 @pytest.mark.parametrize("node", [0, 1])
-async def test_a_refusal_means_the_same_alone_and_behind_earlier_orders(
+async def test_refusal_has_same_outcome_with_or_without_earlier_orders(
     refusal: str, outcome: Outcome, again: bool, node: int
 ) -> None:
     customer = Impatient()
     await customer.orders(0)
     customer.nodes.answers = {1: refusal}
-    assert await customer.orders(1, node) == Answer(outcome, again, error=refusal)
+    assert await customer.orders(1, node) == AttemptResult(
+        outcome, again, error=refusal
+    )
 
 
 @pytest.mark.parametrize("is_sent", [True, False])
@@ -418,7 +426,7 @@ async def test_a_nonce_is_spent_if_the_broken_request_may_have_arrived(
     assert later.nonce == (1 if is_sent else 0)
 
 
-async def test_so_is_that_of_a_request_whose_shopper_left_before_the_answer() -> None:
+async def test_nonce_is_spent_if_the_request_was_cancelled_in_flight() -> None:
     customer = Impatient()
     customer.nodes.broken = asyncio.CancelledError()
     with pytest.raises(asyncio.CancelledError):
@@ -426,26 +434,26 @@ async def test_so_is_that_of_a_request_whose_shopper_left_before_the_answer() ->
     assert customer.wallets.transaction(customer.plan[1], 0, call_of).nonce == 1
 
 
-def test_an_order_is_encoded_as_the_abi_says() -> None:
-    shop, reference = Shop(SHOP.address), bytes(range(32))
+def test_order_call_data_matches_the_abi_encoding() -> None:
+    shop, reference = ShopContract(SHOP.address), bytes(range(32))
     shop.designs = [Design(1, 2, 3, 2**70)]
     step = Step("place_order", 0.0, 0, 4, reference.hex())
-    call = shop.call_of(Session(0, 0.0, 0, "buyer", (step,)), 0)
+    call = shop.call_for_step(Session(0, 0.0, 0, "buyer", (step,)), 0)
     assert call.data == encode_call("place", 1, 2, 3, 4, 2**70, reference, b"")
 
 
-def test_the_short_ways_of_shoppers_agree_with_the_abi() -> None:
+def test_fast_encoders_and_decoders_agree_with_the_abi() -> None:
     buyer = "0x00" + "ab" * 19
-    assert SHOP.view_of("order", 2**70) == SHOP.view("order", 2**70)
-    assert SHOP.view_of("profile", int(buyer, 16)) == SHOP.view("profile", buyer)
-    topics = [PLACED, *(f"0x{word:064x}" for word in (77, 78, 79))]
+    assert SHOP.keyed_view("order", 2**70) == SHOP.view("order", 2**70)
+    assert SHOP.keyed_view("profile", int(buyer, 16)) == SHOP.view("profile", buyer)
+    topics = [ORDER_PLACED_TOPIC, *(f"0x{word:064x}" for word in (77, 78, 79))]
     data = "".join(f"{2**255 + word:064x}" for word in range(7))
     log = {"topics": topics, "data": f"0x{data}"}
     others = [{**log, "topics": []}, {**log, "topics": topics[1:]}]
-    fields = placed_of(log)
+    fields = decode_order_placed(log)
     assert fields is not None
-    assert order_in([*others, log]) == (fields["order_id"], fields["total"])
-    assert order_in(others) is None
+    assert order_from_logs([*others, log]) == (fields["order_id"], fields["total"])
+    assert order_from_logs(others) is None
 
 
 # The benchmark's transactions match those of the standard signing library.
@@ -454,9 +462,9 @@ FEES = Fees(chain_id=7101, max_fee=50 * 10**9, priority_fee=10**9)
 
 
 @pytest.mark.parametrize("nonce", [0, 1, 127, 128, 70_000])
-def test_a_signed_transaction_is_the_reference_librarys(nonce: int) -> None:
+def test_signed_transaction_matches_the_reference_library(nonce: int) -> None:
     secret = bytes(range(1, 33))
-    call = Call(b"\x11" * 20, 10**15 + nonce, b"\x00\x01data", 210_000)
+    call = TransactionCall(b"\x11" * 20, 10**15 + nonce, b"\x00\x01data", 210_000)
     mine = Account(secret).sign(FEES, nonce, call)
     theirs = Reference.from_key(secret).sign_transaction(
         {
@@ -475,9 +483,9 @@ def test_a_signed_transaction_is_the_reference_librarys(nonce: int) -> None:
     assert mine.digest == "0x" + theirs.hash.hex()
 
 
-def test_a_chain_from_before_london_gets_the_old_kind() -> None:
+def test_pre_london_chain_gets_a_legacy_transaction() -> None:
     secret = bytes(range(1, 33))
-    call = Call(b"\x11" * 20, 10**15, b"\x00\x01data", 210_000)
+    call = TransactionCall(b"\x11" * 20, 10**15, b"\x00\x01data", 210_000)
     mine = Account(secret).sign(Fees(7101, 10**9, None), 3, call)
     theirs = Reference.from_key(secret).sign_transaction(
         {
@@ -494,8 +502,8 @@ def test_a_chain_from_before_london_gets_the_old_kind() -> None:
     assert mine.digest == "0x" + theirs.hash.hex()
 
 
-def test_accounts_follow_from_their_seed() -> None:
-    one, same, other = (Account.derived(s, 3) for s in ("a", "a", "b"))
+def test_accounts_are_derived_deterministically_from_the_seed() -> None:
+    one, same, other = (Account.from_seed(s, 3) for s in ("a", "a", "b"))
     assert one.address == same.address != other.address
     assert (
         Account(b"\x01" * 32).address

@@ -41,7 +41,7 @@ async def supervisor(path: Path, answers: dict[str, Any]) -> AsyncIterator[list[
         server.close()
 
 
-async def test_requests_are_answered_in_turn(tmp_path: Path) -> None:
+async def test_control_requests_are_answered_in_order(tmp_path: Path) -> None:
     answers = {"list": {"ok": True, "components": [STATE]}, "kill": {"ok": True}}
     async with supervisor(tmp_path / "c", answers) as asked:
         control = Control(str(tmp_path / "c"))
@@ -58,7 +58,7 @@ async def test_requests_are_answered_in_turn(tmp_path: Path) -> None:
     }
 
 
-async def test_a_refusal_carries_the_supervisors_words(tmp_path: Path) -> None:
+async def test_control_error_includes_the_supervisor_message(tmp_path: Path) -> None:
     answers = {"pause": {"ok": False, "error": "it is dead; restart it"}}
     async with supervisor(tmp_path / "c", answers):
         control = Control(str(tmp_path / "c"))
@@ -67,7 +67,7 @@ async def test_a_refusal_carries_the_supervisors_words(tmp_path: Path) -> None:
         await control.close()
 
 
-async def test_a_supervisor_that_hangs_up_is_an_error_and_asked_again_anew(
+async def test_closed_control_connection_raises_and_next_request_reconnects(
     tmp_path: Path,
 ) -> None:
     answers: dict[str, Any] = {"list": {"ok": True, "components": []}}
@@ -79,7 +79,7 @@ async def test_a_supervisor_that_hangs_up_is_an_error_and_asked_again_anew(
         await control.close()
 
 
-async def test_no_supervisor_is_an_error_with_advice(tmp_path: Path) -> None:
+async def test_missing_supervisor_raises_an_error_with_a_hint(tmp_path: Path) -> None:
     with pytest.raises(ControlError, match="is the target still up"):
         await Control(str(tmp_path / "absent")).components()
 
@@ -98,7 +98,9 @@ def agent(status: int) -> TestServer:
     return TestServer(app)
 
 
-async def test_the_primary_is_the_node_that_says_so(tmp_path: Path) -> None:
+async def test_locator_finds_the_database_that_reports_itself_primary(
+    tmp_path: Path,
+) -> None:
     async with agent(503) as one, agent(200) as two:
         agents = {
             "db1": str(one.make_url("")).rstrip("/"),
@@ -113,7 +115,7 @@ async def test_the_primary_is_the_node_that_says_so(tmp_path: Path) -> None:
     assert await locate("primary") is None
 
 
-def test_a_target_without_agents_has_no_offices(tmp_path: Path) -> None:
+def test_target_without_patroni_has_no_primary_locator(tmp_path: Path) -> None:
     assert primary_locator(tmp_path) is None
     (tmp_path / "admin.json").write_text("{}")
     assert primary_locator(tmp_path) is None

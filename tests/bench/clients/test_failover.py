@@ -9,10 +9,10 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from chandlery.bench.clients.failover import Endpoints, Health
+from chandlery.bench.clients.failover import Endpoints, HealthChecker
 from chandlery.bench.clients.http import HttpClient, RequestFailed
-from chandlery.bench.clients.nodes import Nodes
-from chandlery.bench.clients.service import Entrances
+from chandlery.bench.clients.nodes import NodeClient
+from chandlery.bench.clients.service import ServiceEndpoints
 from tests.central_baseline.waiting import until
 
 
@@ -44,12 +44,16 @@ async def endpoints(
             await stack.enter_async_context(RawTestServer(s.handle)) for s in servers
         ]
         urls = [f"http://127.0.0.1:{one.port}" for one in running]
-        client = Nodes(urls) if request.param == "chain" else HttpClient(urls)
+        client = NodeClient(urls) if request.param == "chain" else HttpClient(urls)
         await client.open()
         stack.push_async_callback(client.close)
         listed = [SimpleNamespace(url=url, component=url) for url in urls]
         descriptor = SimpleNamespace(endpoints=listed, components=[])
-        yield client if isinstance(client, Nodes) else Entrances(descriptor, client)
+        yield (
+            client
+            if isinstance(client, NodeClient)
+            else ServiceEndpoints(descriptor, client)
+        )
 
 
 @pytest.mark.slow
@@ -58,13 +62,13 @@ async def test_a_failed_server_gets_no_customer_until_a_health_check_passes(
     endpoints: Endpoints, servers: list[Server], status: int | None
 ) -> None:
     servers[0].status = status
-    health = Health(endpoints)
+    health = HealthChecker(endpoints)
     health.open()
     try:
         await until(lambda: servers[0].requests >= 3)
-        assert {endpoints.choose(0, attempt) for attempt in (1, 2, 3)} == {1}
+        assert {endpoints.choose_node(0, attempt) for attempt in (1, 2, 3)} == {1}
         servers[0].status = 200
-        await until(lambda: endpoints.choose(1, attempt=2) == 0)
+        await until(lambda: endpoints.choose_node(1, attempt=2) == 0)
     finally:
         await health.close()
 
@@ -101,5 +105,5 @@ async def test_a_far_server_gets_retries_but_no_first_attempts(
     endpoints: Endpoints,
 ) -> None:
     for server, took_s in [(0, 0.002), (1, 0.2)] * 3:
-        endpoints.note_trip(server, took_s)
-    assert (endpoints.choose(1), endpoints.choose(0, attempt=2)) == (0, 1)
+        endpoints.record_rtt(server, took_s)
+    assert (endpoints.choose_node(1), endpoints.choose_node(0, attempt=2)) == (0, 1)

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from chandlery.bench.clients.control import Control
-from chandlery.bench.clients.interface import Answer, Operation
+from chandlery.bench.clients.interface import AttemptResult, Operation
 from chandlery.bench.load.factory import make_adapter
 from chandlery.bench.results.samples import Outcome
 from chandlery.bench.shop.chain import ChainAdapter
-from chandlery.bench.shop.contract import Shop
+from chandlery.bench.shop.contract import ShopContract
 from chandlery.bench.targets.launch import Launcher
 from chandlery.bench.workload.schedule import Session, Step
 
@@ -30,7 +30,7 @@ def operation_of(step: Step, customer: int = 0, order: str | None = "1") -> Oper
 def adapter() -> ChainAdapter:
     names = [f"node{n}" for n in range(1, 7)]
     urls = [f"http://127.0.0.1:{n}" for n in range(1, 7)]
-    shop = Shop("0x" + "11" * 20)
+    shop = ShopContract("0x" + "11" * 20)
     return ChainAdapter(urls, names, shop, [], "aiohttp", followers=names[4:])
 
 
@@ -38,8 +38,8 @@ def readers(adapter: ChainAdapter, step: Step) -> list[int]:
     """Return the node that each of eight customers reads from."""
     client = adapter.client
     if step is BROWSE:
-        return [client._readers.choose(n) for n in range(8)]
-    return [client._readers_for(n).choose(n) for n in range(8)]
+        return [client._readers.choose_node(n) for n in range(8)]
+    return [client._readers_for(n).choose_node(n) for n in range(8)]
 
 
 def test_reads_and_writes_are_spread_evenly_over_their_nodes(adapter) -> None:
@@ -48,20 +48,20 @@ def test_reads_and_writes_are_spread_evenly_over_their_nodes(adapter) -> None:
 
 
 def test_writes_never_fail_over_to_a_follower(adapter) -> None:
-    adapter.client._nodes.leave_out(3)
+    adapter.client._nodes.mark_down(3)
     chosen = {adapter.client._writers.choose(3, attempt) for attempt in range(1, 9)}
     assert chosen == VALIDATORS - {3}
 
 
 def test_reads_fail_over_to_a_follower_first_and_then_to_validators(adapter) -> None:
-    adapter.client._nodes.leave_out(5)
+    adapter.client._nodes.mark_down(5)
     assert set(readers(adapter, BROWSE)) == {4}
-    adapter.client._nodes.leave_out(4)
+    adapter.client._nodes.mark_down(4)
     assert set(readers(adapter, BROWSE)) == VALIDATORS
 
 
 def test_own_data_is_read_only_from_nodes_that_have_the_last_write(adapter) -> None:
-    adapter.client._written_in = dict.fromkeys(range(8), 7)
+    adapter.client._last_write_block = dict.fromkeys(range(8), 7)
     adapter.client.watcher.reached = [6, 7, 6, 6, 6, 6]
     assert set(readers(adapter, TRACK)) == {1}
     assert set(readers(adapter, BROWSE)) == FOLLOWERS
@@ -80,7 +80,9 @@ async def test_order_is_tracked_although_the_follower_is_dead(tmp_path: Path) ->
         try:
             await client.catalogue()
             await client.provision([operation_of(ORDER).session], 1, lambda _: None)
-            placed: Answer = await client.perform(operation_of(ORDER, order=None))
+            placed: AttemptResult = await client.perform(
+                operation_of(ORDER, order=None)
+            )
             track = operation_of(TRACK, order=placed.order)
             async with asyncio.timeout(60):
                 while client.client._readers_for(0).choose(0) != 1:  # noqa: ASYNC110

@@ -168,7 +168,9 @@ fast = pytest.mark.parametrize("client", CLIENTS_HERE[1:])
 @pytest.mark.parametrize(
     "path", ["/json", "/chunked", "/gzip", "/interim", "/until-close"]
 )
-async def test_a_body_comes_whole_however_it_is_framed(client: str, path: str) -> None:
+async def test_response_body_is_complete_with_every_framing(
+    client: str, path: str
+) -> None:
     async with meeting(client) as (http_client, _):
         for _ in range(3):
             reply = await http_client.request("GET", path)
@@ -179,7 +181,7 @@ async def test_a_body_comes_whole_however_it_is_framed(client: str, path: str) -
 async def test_undecoded_body_is_still_checked_for_its_key(client: str) -> None:
     async with meeting(client) as (http_client, _):
 
-        async def get(path: str, key: bytes = b'"candles"') -> http.Reply:
+        async def get(path: str, key: bytes = b'"candles"') -> http.JsonResponse:
             return await http_client.request("GET", path, expected_key=key)
 
         assert [(await get(path)).body for path in ("/json", "/gzip")] == [{}, {}]
@@ -190,7 +192,7 @@ async def test_undecoded_body_is_still_checked_for_its_key(client: str) -> None:
 
 
 @both
-async def test_what_is_not_json_has_no_body_and_a_refusal_has_its_reason(
+async def test_non_json_body_is_none_and_error_response_has_a_reason(
     client: str,
 ) -> None:
     async with meeting(client) as (http_client, _):
@@ -202,7 +204,7 @@ async def test_what_is_not_json_has_no_body_and_a_refusal_has_its_reason(
 
 @both
 @pytest.mark.parametrize("path", ["/cut-head", "/only-interim"])
-async def test_a_response_that_ends_before_its_headers_do_fails(client, path) -> None:
+async def test_response_truncated_in_its_headers_fails(client, path) -> None:
     async with meeting(client) as (http_client, _):
         with pytest.raises(RequestFailed):
             await http_client.request("GET", path)
@@ -220,7 +222,9 @@ async def test_a_body_beyond_the_limit_is_not_kept(
         assert (await http_client.request("GET", "/json")).body is not None
 
 
-async def test_a_body_without_an_end_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_endless_response_body_is_abandoned(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(http, "BODY_BYTES_MAX", 1_000_000)
     async with meeting("aiohttp") as (http_client, _):
         reply = await http_client.request("GET", "/endless")
@@ -238,7 +242,7 @@ async def test_a_request_is_sent_with_its_body_and_its_headers(client: str) -> N
 
 
 @both
-async def test_one_connection_serves_one_request_after_another(client: str) -> None:
+async def test_sequential_requests_reuse_one_connection(client: str) -> None:
     async with meeting(client) as (http_client, server):
         for _ in range(5):
             await http_client.request("POST", "/echo", {})
@@ -246,7 +250,7 @@ async def test_one_connection_serves_one_request_after_another(client: str) -> N
 
 
 @both
-async def test_requests_at_the_same_time_get_their_own_answers(client: str) -> None:
+async def test_concurrent_requests_get_their_own_responses(client: str) -> None:
     async with meeting(client) as (http_client, server):
         calls = [http_client.request("POST", "/echo", {"n": n}) for n in range(40)]
         replies = await asyncio.gather(*calls)
@@ -258,7 +262,7 @@ async def test_requests_at_the_same_time_get_their_own_answers(client: str) -> N
 @pytest.mark.parametrize(
     "path", ["/half", "/nothing", "/nonsense", "/not-gzip", "/many-headers"]
 )
-async def test_an_answer_that_does_not_come_whole_may_have_had_an_effect(
+async def test_incomplete_response_gives_a_write_an_unknown_outcome(
     client: str, path: str
 ) -> None:
     async with meeting(client) as (http_client, server):
@@ -286,7 +290,7 @@ async def test_a_refused_connection_certainly_had_no_effect(client: str) -> None
 
 
 @both
-async def test_a_kept_connection_that_is_closed_meanwhile_does_no_harm(
+async def test_request_succeeds_after_server_closed_the_idle_connection(
     client: str,
 ) -> None:
     # The server announces keep-alive but closes the connection.
@@ -302,7 +306,9 @@ async def test_a_kept_connection_that_is_closed_meanwhile_does_no_harm(
 
 
 @both
-async def test_who_stops_waiting_leaves_no_answer_for_the_next(client: str) -> None:
+async def test_cancelled_request_does_not_leak_its_response_to_the_next(
+    client: str,
+) -> None:
     async with meeting(client) as (http_client, server):
         await http_client.request("GET", "/json")
         await give_up(http_client, server)
@@ -312,7 +318,7 @@ async def test_who_stops_waiting_leaves_no_answer_for_the_next(client: str) -> N
 @both
 @pytest.mark.parametrize("run", [asyncio.run, run_loop])
 @pytest.mark.parametrize("ends_by", ["cancel", "close"])
-def test_no_connection_stays_open_at_whatever_moment_a_request_ends(
+def test_request_cancelled_at_any_moment_leaks_no_connection(
     client: str, run: Callable[[Coroutine[Any, Any, None]], None], ends_by: str
 ) -> None:
     """This includes while connecting, and after the response but before the task
@@ -346,7 +352,7 @@ def test_no_connection_stays_open_at_whatever_moment_a_request_ends(
 
 
 @both
-def test_all_the_same_on_the_loop_that_load_runs_on(
+def test_http_client_works_on_the_load_generator_event_loop(
     client: str, tmp_path: Path
 ) -> None:
     async def shop() -> None:
@@ -371,7 +377,7 @@ def test_all_the_same_on_the_loop_that_load_runs_on(
 
 
 @both
-async def test_a_certificate_that_nobody_vouches_for_is_refused_before_the_request(
+async def test_untrusted_certificate_is_rejected_before_sending_the_request(
     client: str, tmp_path: Path
 ) -> None:
     context, _ = certificate(tmp_path)
@@ -383,7 +389,7 @@ async def test_a_certificate_that_nobody_vouches_for_is_refused_before_the_reque
 
 
 @fast
-async def test_the_fast_client_speaks_tls(
+async def test_httptools_client_supports_tls_with_keep_alive(
     client: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     context, trusted = certificate(tmp_path)
@@ -395,7 +401,7 @@ async def test_the_fast_client_speaks_tls(
 
 
 @fast
-async def test_a_target_that_is_no_address_is_not_sent(client: str) -> None:
+async def test_request_to_an_invalid_url_is_not_sent(client: str) -> None:
     # aiohttp percent-encodes the paths that the fast client rejects.
     async with meeting(client) as (http_client, server):
         for path in ("/a b", "/a\r\nX-Evil: 1", "/ä"):
@@ -442,7 +448,7 @@ def certificate(folder: Path) -> tuple[ssl.SSLContext, Path]:
 
 
 @pytest.mark.parametrize("client", CLIENTS_HERE)
-async def test_an_error_is_kept_without_the_secrets_of_its_url(client: str) -> None:
+async def test_request_error_omits_the_secrets_of_its_url(client: str) -> None:
     # Error messages are stored with a run's samples.
     adapter = HttpClient([f"http://me:hunter2@{CLOSED_PORT}/hunter2/\u00e9"], client)
     await adapter.open()
@@ -472,7 +478,7 @@ async def in_line(
 
 
 @pytest.mark.parametrize(("now_s", "order"), [(0.4, [0, 1, 2]), (0.6, [2, 1, 0])])
-async def test_a_short_line_goes_in_order_and_a_long_one_from_its_end(
+async def test_connection_queue_is_fifo_when_short_and_lifo_when_long(
     now_s: float, order: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limit, waiting, clock = await in_line(3, monkeypatch)
@@ -483,7 +489,9 @@ async def test_a_short_line_goes_in_order_and_a_long_one_from_its_end(
         assert {n for n, one in enumerate(waiting) if one.done()} == set(order[:count])
 
 
-async def test_a_write_waits_behind_no_read(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_queued_write_gets_a_connection_before_queued_reads(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     limit, (read,), _ = await in_line(1, monkeypatch)
     write = asyncio.create_task(limit.acquire(is_write=True))
     await asyncio.sleep(0)
@@ -493,24 +501,24 @@ async def test_a_write_waits_behind_no_read(monkeypatch: pytest.MonkeyPatch) -> 
         assert [write.done(), read.done()] == done
 
 
-async def test_who_leaves_the_line_takes_no_connection_along(
+async def test_cancelled_waiter_does_not_consume_a_connection_slot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     limit, waiting, _ = await in_line(4, monkeypatch)
     early, just_before, just_after, stays = waiting
     early.cancel()
     await asyncio.sleep(0)
-    assert len(limit._reads) == 3
+    assert len(limit._waiting_reads) == 3
     just_before.cancel()
     limit.release()
     just_after.cancel()
     await asyncio.wait_for(stays, DEADLINE_S)
     limit.release()
-    assert limit._free == 1
+    assert limit._free_slots == 1
 
 
 @both
-async def test_who_waits_for_a_connection_has_sent_nothing(
+async def test_request_still_queued_for_a_connection_counts_as_unsent(
     client: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http, "CONNECTIONS_MAX", 1)

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.clients.http import Reply, RequestFailed
-from chandlery.bench.clients.nodes import Nodes, RpcRefusal, newest_height
+from chandlery.bench.clients.http import JsonResponse, RequestFailed
+from chandlery.bench.clients.nodes import NodeClient, RpcRefusal, newest_height
 from chandlery.bench.workload.declared import Limits
-from chandlery.common.rpc_limits import POOL, RATE
+from chandlery.common.rpc_limits import POOL_LIMIT, RATE_LIMIT
 
 CALLS = [("echo", (number,)) for number in range(100)]
 
@@ -27,14 +27,18 @@ def echo(body: Any) -> Any:
 class Node:
     """A fake node. `refuse` returns its reply to a request, or None to echo it."""
 
-    def __init__(self, refuse: Callable[[Any], Reply | None], limits=None) -> None:
+    def __init__(
+        self, refuse: Callable[[Any], JsonResponse | None], limits=None
+    ) -> None:
         self.refuse, self.sizes = refuse, []
-        self.client = Nodes(["http://there"], limits=limits)
+        self.client = NodeClient(["http://there"], limits=limits)
         self.client._http = self
 
-    async def request(self, method: str, url: str, body: Any, **_: object) -> Reply:
+    async def request(
+        self, method: str, url: str, body: Any, **_: object
+    ) -> JsonResponse:
         self.sizes.append(len(body) if isinstance(body, list) else 0)
-        return self.refuse(body) or Reply(200, echo(body), {})
+        return self.refuse(body) or JsonResponse(200, echo(body), {})
 
 
 @pytest.fixture(autouse=True)
@@ -72,9 +76,9 @@ TOO_LARGE = {
 
 
 def limited(form: str, most: int) -> Node:
-    def refuse(body: Any) -> Reply | None:
+    def refuse(body: Any) -> JsonResponse | None:
         is_large = isinstance(body, list) and len(body) > most
-        return Reply(*TOO_LARGE[form](body), {}) if is_large else None
+        return JsonResponse(*TOO_LARGE[form](body), {}) if is_large else None
 
     return Node(refuse)
 
@@ -95,7 +99,7 @@ async def test_a_node_without_batches_gets_single_calls() -> None:
 
 
 async def test_an_unavailable_node_does_not_shrink_the_batches() -> None:
-    replies = [Reply(502, None, {})]
+    replies = [JsonResponse(502, None, {})]
     node = Node(lambda body: replies.pop() if replies else None)
     assert all(isinstance(r, RpcRefusal) for r in await node.client.batch(0, CALLS[:9]))
     await node.client.batch(0, CALLS[:9])
@@ -104,14 +108,14 @@ async def test_an_unavailable_node_does_not_shrink_the_batches() -> None:
 
 async def test_a_write_without_an_answer_may_have_had_an_effect() -> None:
     with pytest.raises(RequestFailed) as failed:
-        await Node(lambda body: Reply(504, None, {})).client.send(0, ["0x01"])
+        await Node(lambda body: JsonResponse(504, None, {})).client.send(0, ["0x01"])
     assert failed.value.sent
 
 
 RATE_LIMITED = [
-    Reply(429, None, {}),
-    Reply(429, error(-32000, "slow down"), {"Retry-After": "3600"}),
-    Reply(200, error(-32005, "project ID request rate exceeded"), {}),
+    JsonResponse(429, None, {}),
+    JsonResponse(429, error(-32000, "slow down"), {"Retry-After": "3600"}),
+    JsonResponse(200, error(-32005, "project ID request rate exceeded"), {}),
 ]
 
 
@@ -121,58 +125,67 @@ async def test_the_load_counts_a_rate_limit_and_the_setup_waits(reply, waits) ->
     node = Node(lambda body: replies.pop() if replies else None)
     with pytest.raises(RpcRefusal) as refused:
         await node.client.call(0, "echo", 1)
-    assert (refused.value.limit, waits) == (RATE, [])
-    assert await node.client.patient().call(0, "echo", 1) == 1
+    assert (refused.value.limit, waits) == (RATE_LIMIT, [])
+    assert await node.client.waiting_out_limits().call(0, "echo", 1) == 1
     assert len(waits) == 2
-    [hit] = node.client.hits.take()
-    assert (hit["limit"], hit["requests"]) == (RATE, 1)
+    [hit] = node.client.limit_hits.drain()
+    assert (hit["limit"], hit["requests"]) == (RATE_LIMIT, 1)
 
 
 async def test_each_refusal_with_retry_after_is_counted_once(waits) -> None:
-    replies = [Reply(429, None, {"Retry-After": "2"})] * 3
+    replies = [JsonResponse(429, None, {"Retry-After": "2"})] * 3
     node = Node(lambda body: replies.pop() if replies else None)
     assert await node.client.call(0, "echo", 1) == 1
-    assert (node.client.hits.take()[0]["requests"], min(waits) >= 2) == (3, True)
+    assert (node.client.limit_hits.drain()[0]["requests"], min(waits) >= 2) == (3, True)
 
 
 @pytest.mark.parametrize("headers", [{}, {"Retry-After": "1"}])
 async def test_the_setup_splits_a_batch_above_the_burst_size(headers) -> None:
-    def refuse(body: Any) -> Reply | None:
-        return Reply(429, None, headers) if len(body) > 6 else None
+    def refuse(body: Any) -> JsonResponse | None:
+        return JsonResponse(429, None, headers) if len(body) > 6 else None
 
-    assert await Node(refuse).client.patient().batch(0, CALLS) == [*range(100)]
+    assert await Node(refuse).client.waiting_out_limits().batch(0, CALLS) == [
+        *range(100)
+    ]
 
 
 async def test_the_setup_gives_up_with_the_reason_of_the_node() -> None:
-    node = Node(lambda body: Reply(200, error(-32005, "daily request count"), {}))
+    node = Node(
+        lambda body: JsonResponse(200, error(-32005, "daily request count"), {})
+    )
     with pytest.raises(RpcRefusal, match="daily"):
-        await node.client.patient().call(0, "echo", 1)
+        await node.client.waiting_out_limits().call(0, "echo", 1)
 
 
 async def test_a_rate_limit_may_outlast_the_timeout_for_a_height(monkeypatch) -> None:
     replies = [
-        Reply(200, {"result": "0x7"}, {}),
-        Reply(429, None, {"Retry-After": "60"}),
+        JsonResponse(200, {"result": "0x7"}, {}),
+        JsonResponse(429, None, {"Retry-After": "60"}),
     ]
     monkeypatch.setattr(asyncio, "sleep", lambda _: asyncio.Event().wait())
-    monkeypatch.setattr("chandlery.bench.clients.nodes.ANSWER_S", 0.01)
-    assert await newest_height(Node(lambda body: replies.pop()).client.patient()) == 7
+    monkeypatch.setattr("chandlery.bench.clients.nodes.RESPONSE_TIMEOUT_S", 0.01)
+    assert (
+        await newest_height(
+            Node(lambda body: replies.pop()).client.waiting_out_limits()
+        )
+        == 7
+    )
 
 
-async def test_only_what_a_full_pool_refused_is_sent_again() -> None:
-    def refuse(body: Any) -> Reply:
+async def test_only_calls_refused_by_a_full_pool_are_resent() -> None:
+    def refuse(body: Any) -> JsonResponse:
         full = [error(-32000, "account limit exceeded", c["id"]) for c in body[4:]]
-        return Reply(200, echo(body[:4]) + full, {})
+        return JsonResponse(200, echo(body[:4]) + full, {})
 
     node = Node(refuse)
-    assert await node.client.patient().batch(0, CALLS[:10]) == [*range(10)]
+    assert await node.client.waiting_out_limits().batch(0, CALLS[:10]) == [*range(10)]
     assert node.sizes == [10, 6, 2]
     refusals = await node.client.send(0, ["0x01"] * 5)
     assert refusals == [None] * 4 + ["account limit exceeded"]
-    assert [hit["limit"] for hit in node.client.hits.take()] == [POOL]
+    assert [hit["limit"] for hit in node.client.limit_hits.drain()] == [POOL_LIMIT]
 
 
-async def test_declared_limits_are_kept_without_trying_them(waits) -> None:
+async def test_declared_node_limits_are_respected_without_probing(waits) -> None:
     node = Node(lambda body: None, Limits(batch_calls=4, calls_per_s=6))
     assert await node.client.batch(0, CALLS[:10]) == [*range(10)]
     assert node.sizes == [4, 4, 2]

@@ -9,11 +9,11 @@ import pytest
 from aiohttp import web
 
 from chandlery.bench.clients import nodes as rpc
-from chandlery.bench.clients.failover import Health
-from chandlery.bench.clients.http import Reply
+from chandlery.bench.clients.failover import HealthChecker
+from chandlery.bench.clients.http import JsonResponse
 from chandlery.bench.clients.nodes import (
-    RETURNS_MAX,
-    Nodes,
+    BUSY_RETRIES_MAX,
+    NodeClient,
     RpcRefusal,
 )
 
@@ -30,18 +30,18 @@ class Busy:
         self.refusals, self.name = refusals, name
         self.waits: list[float] = []
 
-    async def request(self, *_: object) -> Reply:
+    async def request(self, *_: object) -> JsonResponse:
         if self.refusals:
             self.refusals -= 1
-            return Reply(503, BUSY, {self.name: "3"})
-        return Reply(200, OK, {})
+            return JsonResponse(503, BUSY, {self.name: "3"})
+        return JsonResponse(200, OK, {})
 
     async def sleep(self, seconds: float) -> None:
         self.waits.append(seconds)
 
 
-def client_of(node: Busy, monkeypatch: pytest.MonkeyPatch) -> Nodes:
-    nodes = Nodes(["http://there"])
+def client_of(node: Busy, monkeypatch: pytest.MonkeyPatch) -> NodeClient:
+    nodes = NodeClient(["http://there"])
     http: Any = node
     nodes._http = http
     monkeypatch.setattr(rpc, "asyncio", node)
@@ -49,7 +49,7 @@ def client_of(node: Busy, monkeypatch: pytest.MonkeyPatch) -> Nodes:
 
 
 @pytest.mark.parametrize("name", ["Retry-After", "retry-after"])
-def test_the_client_comes_back_when_it_may(
+def test_client_retries_after_the_retry_after_delay(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = Busy(2, name)
@@ -59,20 +59,20 @@ def test_the_client_comes_back_when_it_may(
     assert all(3 <= wait <= 6 for wait in node.waits)
 
 
-def test_it_gives_up_on_a_node_that_never_has_time(
+def test_client_gives_up_on_a_permanently_busy_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     node = Busy(10**9)
     nodes = client_of(node, monkeypatch)
     with pytest.raises(RpcRefusal, match="busy"):
         asyncio.run(nodes.call(0, "eth_chainId"))
-    assert len(node.waits) == RETURNS_MAX
+    assert len(node.waits) == BUSY_RETRIES_MAX
 
 
-def test_a_refusal_that_names_no_time_is_an_answer() -> None:
-    assert Reply(503, BUSY, {}).retry_after_s is None
-    assert Reply(503, BUSY, {"Retry-After": "Wed, 21 Oct"}).retry_after_s is None
-    assert Reply(200, OK, {"Retry-After": "1"}).retry_after_s is None
+def test_refusal_without_retry_after_seconds_is_not_retried() -> None:
+    assert JsonResponse(503, BUSY, {}).retry_after_s is None
+    assert JsonResponse(503, BUSY, {"Retry-After": "Wed, 21 Oct"}).retry_after_s is None
+    assert JsonResponse(200, OK, {"Retry-After": "1"}).retry_after_s is None
 
 
 # A dead or frozen node is skipped until it responds again. No health checks run if
@@ -81,7 +81,7 @@ def test_a_refusal_that_names_no_time_is_an_answer() -> None:
 DEADLINE_S = 30
 
 
-class Watched(Nodes):
+class Watched(NodeClient):
     """A node set that signals when a node is removed or restored."""
 
     def __init__(self, urls: list[str]) -> None:
@@ -90,13 +90,13 @@ class Watched(Nodes):
         self.out: set[int] = set()
         self.asked = 0
 
-    def leave_out(self, node: int) -> None:
-        super().leave_out(node)
+    def mark_down(self, node: int) -> None:
+        super().mark_down(node)
         self.out.add(node)
         self._tell()
 
-    def put_back(self, node: int) -> None:
-        super().put_back(node)
+    def mark_up(self, node: int) -> None:
+        super().mark_up(node)
         self.out.discard(node)
         self.asked += 1
         self._tell()
@@ -146,7 +146,7 @@ async def two_nodes() -> AsyncIterator[tuple[Watched, list[Server]]]:
         await server.start()
     nodes = Watched([f"http://127.0.0.1:{server.port}" for server in servers])
     await nodes.open()
-    health = Health(nodes)
+    health = HealthChecker(nodes)
     health.open()
     try:
         await nodes.until(set())
@@ -158,66 +158,66 @@ async def two_nodes() -> AsyncIterator[tuple[Watched, list[Server]]]:
             await server.stop()
 
 
-async def test_a_dead_node_is_left_out_until_it_is_there_again() -> None:
+async def test_dead_node_is_skipped_until_it_recovers() -> None:
     async with two_nodes() as (nodes, servers):
-        assert [nodes.choose(home) for home in range(4)] == [0, 1, 0, 1]
+        assert [nodes.choose_node(home) for home in range(4)] == [0, 1, 0, 1]
         await servers[0].stop()
         await nodes.until({0})
-        assert [nodes.choose(home) for home in range(4)] == [1, 1, 1, 1]
+        assert [nodes.choose_node(home) for home in range(4)] == [1, 1, 1, 1]
         await servers[0].start()
         await nodes.until(set())
-        assert nodes.choose(0) == 0
+        assert nodes.choose_node(0) == 0
 
 
-async def test_a_frozen_node_is_left_out_until_it_answers_again() -> None:
+async def test_frozen_node_is_skipped_until_it_responds_again() -> None:
     async with two_nodes() as (nodes, servers):
         servers[1].thawed.clear()
         await nodes.until({1})
-        assert nodes.choose(1) == 0
+        assert nodes.choose_node(1) == 0
         servers[1].thawed.set()
         await nodes.until(set())
-        assert nodes.choose(1) == 1
+        assert nodes.choose_node(1) == 1
 
 
-async def test_with_all_left_out_each_is_tried_at_home() -> None:
-    nodes = Nodes(["http://127.0.0.1:1", "http://127.0.0.1:2"])
-    nodes.leave_out(0)
-    nodes.leave_out(1)
-    assert [nodes.choose(home) for home in range(3)] == [0, 1, 0]
+async def test_customers_use_their_preferred_node_when_all_nodes_are_down() -> None:
+    nodes = NodeClient(["http://127.0.0.1:1", "http://127.0.0.1:2"])
+    nodes.mark_down(0)
+    nodes.mark_down(1)
+    assert [nodes.choose_node(home) for home in range(3)] == [0, 1, 0]
 
 
 def test_customers_go_to_the_near_nodes_while_one_of_them_is_up() -> None:
-    nodes = Nodes([f"http://node{number}" for number in range(4)])
+    nodes = NodeClient([f"http://node{number}" for number in range(4)])
     for node, took_s in [(0, 0.3), (1, 0.004), (2, 0.002)] * 3:
-        nodes.note_trip(node, took_s)
-    assert [nodes.choose(home) for home in range(4)] == [1, 1, 2, 3]
+        nodes.record_rtt(node, took_s)
+    assert [nodes.choose_node(home) for home in range(4)] == [1, 1, 2, 3]
     for node in (1, 2, 3):
-        nodes.leave_out(node)
-    assert [nodes.choose(home) for home in range(4)] == [0, 0, 0, 0]
+        nodes.mark_down(node)
+    assert [nodes.choose_node(home) for home in range(4)] == [0, 0, 0, 0]
 
 
-async def test_nobody_asks_where_there_is_no_choice() -> None:
-    health = Health(Nodes(["http://127.0.0.1:1"]))
+async def test_single_node_gets_no_health_checks() -> None:
+    health = HealthChecker(NodeClient(["http://127.0.0.1:1"]))
     health.open()
     assert health._tasks == []
 
 
 @pytest.mark.parametrize("client", ["aiohttp", "httptools"])
-async def test_who_asks_apart_waits_for_no_connection_of_a_crowd(
+async def test_client_with_own_pool_is_not_blocked_by_load_connections(
     client: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("chandlery.bench.clients.http.CONNECTIONS_MAX", 1)
     async with two_nodes() as (known, servers):
-        crowd = Nodes(known.urls, client)
-        apart = crowd.apart()
+        crowd = NodeClient(known.urls, client)
+        apart = crowd.with_own_pool()
         await asyncio.gather(crowd.open(), apart.open())
         servers[0].thawed.clear()
         waiting = asyncio.create_task(crowd.call(0, "eth_blockNumber"))
         await asyncio.sleep(0)
         async with asyncio.timeout(DEADLINE_S):
             assert await apart.call(1, "eth_blockNumber") == "0x7"
-        apart.leave_out(0)
-        assert crowd.choose(0) == 1
+        apart.mark_down(0)
+        assert crowd.choose_node(0) == 1
         servers[0].thawed.set()
         await waiting
         await asyncio.gather(crowd.close(), apart.close())

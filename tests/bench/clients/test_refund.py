@@ -7,17 +7,23 @@ import rlp
 from eth_account import Account as EthAccount
 
 from chandlery.bench.clients import funds, refund
-from chandlery.bench.clients.funds import Funds, ether
-from chandlery.bench.clients.http import Reply
-from chandlery.bench.clients.nodes import Nodes
-from chandlery.bench.clients.refund import Refund, Refunded, used_accounts
-from chandlery.bench.clients.wallets import TRANSFER_GAS, Account, Call, Fees, Signed
+from chandlery.bench.clients.funds import FundingAccounts, ether
+from chandlery.bench.clients.http import JsonResponse
+from chandlery.bench.clients.nodes import NodeClient
+from chandlery.bench.clients.refund import Refund, RefundResult, used_accounts
+from chandlery.bench.clients.wallets import (
+    TRANSFER_GAS,
+    Account,
+    Fees,
+    SignedTransaction,
+    TransactionCall,
+)
 from chandlery.bench.errors import BenchError
 
 FEES = Fees(1, 1, None)
 FEE = TRANSFER_GAS
-USERS = [Account.derived("seed", number) for number in range(24)]
-FUNDERS = [Account.derived("funders", number) for number in range(3)]
+USERS = [Account.from_seed("seed", number) for number in range(24)]
+FUNDERS = [Account.from_seed("funders", number) for number in range(3)]
 ELSEWHERE = b"\x11" * 20
 
 
@@ -32,7 +38,7 @@ class FakeChain:
         self.pool: dict[tuple[str, int], tuple[int, str, int]] = {}
         self.is_halted = False
         self.price = 1
-        self.nodes = Nodes(["http://node"])
+        self.nodes = NodeClient(["http://node"])
         self.nodes._http = cast("Any", self)
 
     def add(self, raw: str) -> None:
@@ -56,14 +62,14 @@ class FakeChain:
 
     async def request(
         self, _: str, __: str, body: Any, is_write: bool = False
-    ) -> Reply:
+    ) -> JsonResponse:
         if not self.is_halted:
             self.mine()
         answers = [
             {"id": call["id"], "result": self._answer(call["method"], *call["params"])}
             for call in (body if isinstance(body, list) else [body])
         ]
-        return Reply(200, answers if isinstance(body, list) else answers[0], {})
+        return JsonResponse(200, answers if isinstance(body, list) else answers[0], {})
 
     def _answer(self, method: str, first: Any = "", tag: Any = "") -> Any:
         if method == "eth_sendRawTransaction":
@@ -79,9 +85,11 @@ class FakeChain:
         return hex(numbers[method]) if method in numbers else {}
 
     def spend(self, account: Account, nonce: int, wei: int) -> None:
-        self.add(account.sign(FEES, nonce, Call(ELSEWHERE, wei, b"", FEE)).raw)
+        self.add(
+            account.sign(FEES, nonce, TransactionCall(ELSEWHERE, wei, b"", FEE)).raw
+        )
 
-    async def refund(self, *before: int) -> Refunded:
+    async def refund(self, *before: int) -> RefundResult:
         funders = {one.address: wei for one, wei in zip(FUNDERS, before, strict=False)}
         accounts = await used_accounts(self.nodes, "seed", 3)
         return await Refund(self.nodes, funders, lambda text: None).run(accounts, None)
@@ -90,20 +98,22 @@ class FakeChain:
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(refund, "POLL_S", 0)
-    monkeypatch.setattr(refund, "STILL_S", 0)
+    monkeypatch.setattr(refund, "STALL_TIMEOUT_S", 0)
 
 
 async def provided(
     chain: FakeChain, needs: dict[Account, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def send(_: Nodes, __: Any, transfers: list[Signed], *more: Any) -> None:
+    async def send(
+        _: NodeClient, __: Any, transfers: list[SignedTransaction], *more: Any
+    ) -> None:
         for transfer in transfers:
             chain.add(transfer.raw)
             chain.mine()
 
     monkeypatch.setattr(funds, "send_transactions", send)
-    source = Funds(chain.nodes, cast("Any", None), FUNDERS)
-    await source.provide(needs, FEES, lambda text: None)
+    source = FundingAccounts(chain.nodes, cast("Any", None), FUNDERS)
+    await source.top_up(needs, FEES, lambda text: None)
 
 
 async def test_unequal_funders_together_top_up_every_account(
@@ -124,9 +134,9 @@ async def test_funders_that_cannot_pay_everything_pay_nothing(
     assert chain.balances == {FUNDERS[0].address: 10**18}
 
 
-async def test_each_funder_gets_back_what_it_gave() -> None:
+async def test_refund_returns_each_funders_contribution() -> None:
     chain = FakeChain(dict.fromkeys(USERS, 10**6 + FEE))
-    assert await chain.refund(14 * 10**6, 10**7) == Refunded(24 * 10**6, 0, 0, "")
+    assert await chain.refund(14 * 10**6, 10**7) == RefundResult(24 * 10**6, 0, 0, "")
     assert [chain.balances[one.address] for one in FUNDERS[:2]] == [14 * 10**6, 10**7]
 
 
@@ -136,14 +146,14 @@ async def test_pending_and_queued_transactions_do_not_strand_money() -> None:
         chain.spend(USERS[0], nonce, 1000)
     chain.spend(USERS[1], 1, 1000)  # It waits for nonce 0, which the refund uses.
     returned = 2 * 10**6 - 8 * (1000 + FEE) - 2 * FEE
-    assert await chain.refund(0) == Refunded(returned, 0, 0, "")
+    assert await chain.refund(0) == RefundResult(returned, 0, 0, "")
 
 
 async def test_a_transaction_stuck_at_an_old_price_is_replaced() -> None:
     chain = FakeChain({USERS[0]: 10**6})
     chain.price = 2
     chain.spend(USERS[0], 0, 1000)
-    assert await chain.refund(0) == Refunded(10**6 - 2 * FEE, 0, 0, "")
+    assert await chain.refund(0) == RefundResult(10**6 - 2 * FEE, 0, 0, "")
 
 
 async def test_a_halted_chain_is_reported_and_the_refund_can_be_repeated() -> None:

@@ -11,10 +11,10 @@ from typing import Any, cast
 import pytest
 
 from chandlery.bench.clients import receipts, watcher
-from chandlery.bench.clients.http import Reply
-from chandlery.bench.clients.nodes import BATCH_MAX, Nodes
+from chandlery.bench.clients.http import JsonResponse
+from chandlery.bench.clients.nodes import BATCH_CALLS_MAX, NodeClient
 from chandlery.bench.clients.receipts import CONCURRENT_REQUESTS_MAX, BlockReader
-from chandlery.bench.clients.watcher import OBSERVER_LAGS, Watcher
+from chandlery.bench.clients.watcher import OBSERVER_LAGS_KEY, BlockWatcher
 
 HEAD = {"number": "0x5", "hash": "0xaa", "timestamp": "0x1", "gasUsed": "0x0"}
 RECEIPT, BLOCK_RECEIPTS = "eth_getTransactionReceipt", "eth_getBlockReceipts"
@@ -38,8 +38,10 @@ class OldNodes:
         self.is_open = asyncio.Event()
         self.is_open.set()
 
-    def client(self, count: int = 2) -> Nodes:
-        nodes = Nodes([f"http://node{number}" for number in range(count)]).patient()
+    def client(self, count: int = 2) -> NodeClient:
+        nodes = NodeClient(
+            [f"http://node{number}" for number in range(count)]
+        ).waiting_out_limits()
         nodes._http = cast("Any", self)
         return nodes
 
@@ -49,11 +51,13 @@ class OldNodes:
     def _is_due(self, fault: str, count: int) -> bool:
         return fault in self.faults and count % self.faults[fault] == 0
 
-    async def request(self, _: str, __: str, body: Any) -> Reply:
+    async def request(self, _: str, __: str, body: Any) -> JsonResponse:
         calls = body if isinstance(body, list) else [body]
         self.calls.update(call["method"] for call in calls)
         if len(calls) > self.batch_max:
-            return Reply(200, {"error": {"code": -1, "message": "batch too large"}}, {})
+            return JsonResponse(
+                200, {"error": {"code": -1, "message": "batch too large"}}, {}
+            )
         if calls[0]["method"] == RECEIPT:
             self.receipt_requests += 1
             if self._is_due("hang_every", self.receipt_requests):
@@ -61,7 +65,7 @@ class OldNodes:
                 await asyncio.Event().wait()
             await self.is_open.wait()
         answers = [{"id": call["id"], **self._answer(call)} for call in calls]
-        return Reply(200, answers if isinstance(body, list) else answers[0], {})
+        return JsonResponse(200, answers if isinstance(body, list) else answers[0], {})
 
     def _answer(self, call: dict[str, Any]) -> dict[str, Any]:
         if call["method"] == "eth_blockNumber":
@@ -84,19 +88,19 @@ class OldNodes:
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(receipts, "HEAD_TIMEOUT_S", 0.01)
     monkeypatch.setattr(receipts, "HEAD_TIMEOUT_S_MAX", 0.04)
-    monkeypatch.setattr(watcher, "RECONNECT_S", 0.001)
-    monkeypatch.setattr("chandlery.common.rpc_limits.FIRST_WAIT_S", 0.001)
+    monkeypatch.setattr(watcher, "RECONNECT_DELAY_S", 0.001)
+    monkeypatch.setattr("chandlery.common.rpc_limits.INITIAL_BACKOFF_S", 0.001)
 
 
 @asynccontextmanager
-async def watching(nodes: Nodes) -> AsyncIterator[Watcher]:
+async def watching(nodes: NodeClient) -> AsyncIterator[BlockWatcher]:
     """Yield a watcher that polls the fake nodes."""
 
     async def no_websocket(url: str) -> None:
         return None
 
-    found = Watcher(nodes)
-    cast("Any", found)._dial = no_websocket
+    found = BlockWatcher(nodes)
+    cast("Any", found)._open_websocket = no_websocket
     async with asyncio.timeout(DEADLINE_S):
         await found.open()
         try:
@@ -110,10 +114,10 @@ async def until(condition: Callable[[], object]) -> None:
         await asyncio.sleep(0.001)
 
 
-async def observe(chain: OldNodes, own: int | None = None) -> Watcher:
+async def observe(chain: OldNodes, own: int | None = None) -> BlockWatcher:
     """Watch one block, until the first `own` of its transactions are final."""
     async with watching(chain.client()) as found:
-        finals = [found.expect(digest) for digest in chain.hashes(5)[:own]]
+        finals = [found.expect_receipt(digest) for digest in chain.hashes(5)[:own]]
         chain.height = 5
         assert all(final.succeeded for final in await asyncio.gather(*finals))
     return found
@@ -134,8 +138,8 @@ async def test_each_receipt_is_served_once_whatever_the_limits(
     assert (chain.calls["eth_getBlockByNumber"], chain.calls[BLOCK_RECEIPTS]) == (1, 1)
     # Only refused and unanswered calls are sent again. Finding the batch limit takes a
     # bounded number of refused batches.
-    searching = 3 * BATCH_MAX * CONCURRENT_REQUESTS_MAX * ("batch_max" in limits)
-    again = chain.hangs * BATCH_MAX + chain.calls["attempts"] - size + searching
+    searching = 3 * BATCH_CALLS_MAX * CONCURRENT_REQUESTS_MAX * ("batch_max" in limits)
+    again = chain.hangs * BATCH_CALLS_MAX + chain.calls["attempts"] - size + searching
     assert chain.calls[RECEIPT] <= size + again <= 3 * size + searching
 
 
@@ -183,20 +187,22 @@ async def test_the_lag_counts_from_each_announcement_while_a_read_is_stuck(
     chain, now_s = OldNodes(10), 0
     chain.is_open.clear()
     async with watching(chain.client(1)) as found:
-        finals = [found.expect(digest) for n in (5, 6) for digest in chain.hashes(n)]
+        finals = [
+            found.expect_receipt(digest) for n in (5, 6) for digest in chain.hashes(n)
+        ]
         for chain.height in (5, 6):
-            await until(lambda: found.shown == chain.height)
+            await until(lambda: found.highest_receipt_block == chain.height)
             now_s += 3
-        assert found.observations() == [{OBSERVER_LAGS: [[6000, 20]]}]
+        assert found.observations() == [{OBSERVER_LAGS_KEY: [[6000, 20]]}]
         chain.is_open.set()
         await asyncio.gather(*finals)
-        assert found.observations()[-1] == {OBSERVER_LAGS: [[3000, 10], [6000, 10]]}
+        assert found.observations()[-1] == {OBSERVER_LAGS_KEY: [[3000, 10], [6000, 10]]}
         found.reset()
-        assert found.observations() == [{OBSERVER_LAGS: []}]
+        assert found.observations() == [{OBSERVER_LAGS_KEY: []}]
 
 
-def announced(found: Watcher, node: int, head: dict[str, Any]) -> Awaitable[None]:
-    found._announce(node, head)
+def announced(found: BlockWatcher, node: int, head: dict[str, Any]) -> Awaitable[None]:
+    found._record_head(node, head)
     return found._read_up_to(node, head)
 
 
@@ -205,7 +211,7 @@ class Full:
 
     urls = ("http://one", "http://two")
 
-    def farther_s(self, node: int) -> float:
+    def extra_rtt_s(self, node: int) -> float:
         return 0.0
 
     async def call(self, node: int, method: str, *params: Any) -> list[Any]:
@@ -220,9 +226,9 @@ async def woken_by_turn(turn_ns: int, monkeypatch: pytest.MonkeyPatch) -> list[i
     woken = [0]  # running totals
     clock = SimpleNamespace(monotonic_ns=lambda: len(woken) * turn_ns)
     monkeypatch.setattr(watcher, "time", clock)
-    found = Watcher(cast("Nodes", Full()))
+    found = BlockWatcher(cast("NodeClient", Full()))
     found.height = 4
-    waiting = [found.expect(hex(number)) for number in range(50)]
+    waiting = [found.expect_receipt(hex(number)) for number in range(50)]
     telling = asyncio.ensure_future(announced(found, 0, HEAD))
     while not telling.done():
         await asyncio.sleep(0)
@@ -232,20 +238,20 @@ async def woken_by_turn(turn_ns: int, monkeypatch: pytest.MonkeyPatch) -> list[i
     return [now - before for before, now in pairwise(woken)]
 
 
-async def test_a_full_block_leaves_the_generator_time_for_who_is_due(
+async def test_full_block_wakes_waiters_in_batches_so_arrivals_stay_on_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    assert max(await woken_by_turn(1_000_000, monkeypatch)) <= watcher.WOKEN_TOGETHER
+    assert max(await woken_by_turn(1_000_000, monkeypatch)) <= watcher.WAKE_BATCH_SIZE
 
 
-async def test_a_slow_generator_does_not_limit_what_a_chain_sells(
+async def test_slow_generator_wakes_all_remaining_waiters_after_time_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert await woken_by_turn(50_000_000, monkeypatch) == [3, 3, 44]
 
 
 async def test_a_block_that_two_nodes_announce_is_read_once() -> None:
-    found = Watcher(cast("Nodes", Full()))
+    found = BlockWatcher(cast("NodeClient", Full()))
     found.height = 4
     async with found._lock:
         told = asyncio.gather(*(announced(found, node, HEAD) for node in range(2)))
@@ -254,13 +260,13 @@ async def test_a_block_that_two_nodes_announce_is_read_once() -> None:
     assert [block["number"] for block in found.blocks] == [5]
 
 
-async def test_the_next_block_is_read_while_shoppers_of_the_last_are_woken(
+async def test_next_block_is_read_while_previous_waiters_are_woken(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(watcher, "time", SimpleNamespace(monotonic_ns=lambda: 0))
-    found = Watcher(cast("Nodes", Full()))
+    found = BlockWatcher(cast("NodeClient", Full()))
     found.height = 4
-    last = found.expect(hex(49))
+    last = found.expect_receipt(hex(49))
     heads = HEAD, HEAD, {**HEAD, "number": "0x6"}
     told = asyncio.gather(*(announced(found, 0, head) for head in heads))
     await asyncio.sleep(0)

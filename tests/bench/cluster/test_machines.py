@@ -97,7 +97,9 @@ def strangers_get(cluster: Machines, *urls: str) -> set[str]:
     return set(cluster.run(5, f"python stranger.py {' '.join(urls)}").stdout.split())
 
 
-def test_the_guide_gives_every_figure_for_all_three_targets(cluster: Machines) -> None:
+def test_cluster_guide_produces_all_metrics_for_three_targets(
+    cluster: Machines,
+) -> None:
     scenario(cluster, WITH_SWEEP)
     ran = cluster.run(1, COMPARE)
     found = figures(cluster)

@@ -8,17 +8,17 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.cluster.placing import (
-    errors_of,
-    explain,
+    explain_placement,
     generator_hosts,
-    place,
+    host_table_errors,
+    place_components,
     server_hosts,
 )
-from chandlery.bench.cluster.preflight import _hosts_of
+from chandlery.bench.cluster.preflight import _group_workers_by_host
 from chandlery.bench.errors import BenchError
-from chandlery.bench.load.workers import restored_settings, worker_settings
+from chandlery.bench.load.workers import settings_for_resume, worker_settings
 from chandlery.bench.targets.spec import components_of, parse_target
-from chandlery.bench.workload.scenario import HostChoice
+from chandlery.bench.workload.scenario import HostAssignment
 from chandlery.node.cli.main import main
 
 HOSTS = [f"h{number}" for number in range(1, 10)]
@@ -33,14 +33,14 @@ def roles(target):
 def test_hosts_are_shared_evenly_and_replicas_are_kept_apart(target, count):
     generators = generator_hosts(HOSTS[:count], {}, None)
     servers = server_hosts(HOSTS[:count], generators)
-    placed = place(roles(target), servers, {})
+    placed = place_components(roles(target), servers, {})
     assert generators == ["h1"]
     assert ("h1" in placed.values()) == (count == 1)
     assert placed.keys() == roles(target).keys() - {"primary"}
     for role in (None, *roles(target).values()):
         on = Counter(at for n, at in placed.items() if role in (None, roles(target)[n]))
         assert max(on[at] for at in servers) - min(on[at] for at in servers) <= 1
-    said = " ".join(explain({target: placed}, generators, {}))
+    said = " ".join(explain_placement({target: placed}, generators, {}))
     assert ("components share" in said) == (len(placed) > len(servers))
     assert ("shared with the targets" in said) == (count == 1)
 
@@ -53,7 +53,7 @@ def test_the_generator_prefers_the_benchmarks_host_unless_it_is_taken():
 
 def test_a_name_overrides_a_role_and_a_role_is_spread_over_its_hosts():
     wishes = {"h7": ["database", "balancer"], "h8": ["database", "balancer"]}
-    placed = place(roles("redundant"), HOSTS[1:], wishes | {"h1": ["db3"]})
+    placed = place_components(roles("redundant"), HOSTS[1:], wishes | {"h1": ["db3"]})
     assert [placed[name] for name in ("db1", "db2", "db3")] == ["h7", "h8", "h1"]
     assert {placed["balancer"], placed["balancer2"]} == {"h7", "h8"}
     assert (placed["app1"], placed["app2"]) == ("h2", "h3")
@@ -61,10 +61,10 @@ def test_a_name_overrides_a_role_and_a_role_is_spread_over_its_hosts():
 
 def test_unknown_and_repeated_names_are_errors():
     choices = [
-        HostChoice("a", ("db1", "validatr", "web")),
-        HostChoice("b", ("db1", "web")),
+        HostAssignment("a", ("db1", "validatr", "web")),
+        HostAssignment("b", ("db1", "web")),
     ]
-    unknown, repeated = errors_of(choices, "own.toml")
+    unknown, repeated = host_table_errors(choices, "own.toml")
     assert "'validatr'" in unknown
     assert "'validator'" in unknown
     assert "db1 is placed twice" in repeated
@@ -81,7 +81,7 @@ def test_unknown_and_repeated_names_are_errors():
         ("", "--cluster tls://a:1 --sites london,tokyo", "emulated sites"),
     ],
 )
-def test_what_cannot_work_is_refused_before_connecting(
+def test_invalid_cluster_options_are_rejected_before_connecting(
     settings, words, cause, tmp_path: Path, capsys
 ):
     (tmp_path / "own.toml").write_text(f'extends = "quick"\n{settings}')
@@ -96,10 +96,10 @@ def test_a_run_is_resumed_on_a_cluster_only_if_it_began_on_one():
         worker_settings(None, "", "tls://a"),
         worker_settings(2, "tls://a"),
     )
-    assert restored_settings(cluster.recorded(2), cluster).is_cluster
+    assert settings_for_resume(cluster.as_manifest_entry(2), cluster).is_cluster
     for recorded, given in ((cluster, workers), (cluster, None), (workers, cluster)):
         with pytest.raises(BenchError, match="--cluster"):
-            restored_settings(recorded.recorded(2), given)
+            settings_for_resume(recorded.as_manifest_entry(2), given)
 
 
 @pytest.mark.slow
@@ -118,6 +118,6 @@ def test_a_host_is_named_after_its_workers_if_that_name_is_usable():
         for number, own in names.items()
         for port, name in enumerate(own)
     }
-    hosts = _hosts_of(workers)
+    hosts = _group_workers_by_host(workers)
     assert list(hosts) == ["db", "10.0.0.3", "10.0.0.4", "10.0.0.5", "load"]
     assert len(hosts["load"].workers) == 2

@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from chandlery.bench.cluster.traffic import SentBytes
+from chandlery.bench.cluster.traffic import SentBytesCounter
 from chandlery.common.timing import wait_until
 
 SIZE = 50_000
@@ -16,7 +16,7 @@ SYN = 1  # The kernel counts the handshake of an outgoing connection as one byte
     ("host", "counted"), [("127.0.0.2", SIZE + SYN), ("127.0.0.1", 0)]
 )
 def test_bytes_to_another_address_count_once_and_outlast_the_connection(host, counted):
-    meter, pids = SentBytes(), {"web": [os.getpid()], "gone": [2**22 + 1]}
+    meter, pids = SentBytesCounter(), {"web": [os.getpid()], "gone": [2**22 + 1]}
     try:
         before = meter.sample(pids)["web"]
     except OSError as error:

@@ -8,10 +8,10 @@ import asyncio
 import sys
 from pathlib import Path
 
-from chandlery.common.processes.children import Command, Processes
-from chandlery.common.processes.component import Component, Program
-from chandlery.common.processes.control import CONTROL_SOCKET
-from chandlery.common.processes.meter import Meter
+from chandlery.common.processes.children import Command, ProcessManager
+from chandlery.common.processes.component import Component, SimpleServer
+from chandlery.common.processes.control import CONTROL_SOCKET_FILE
+from chandlery.common.processes.meter import ResourceMeter
 from chandlery.common.processes.supervisor import AlwaysRestart, ComponentSupervisor
 
 SERVER = """
@@ -41,11 +41,13 @@ while True:
 
 async def supervise(folder: Path, port: str) -> None:
     argv = (sys.executable, "-S", "-c", SERVER, str(folder / "disk"), port)
-    meter = Meter(str(folder))
-    supervisor = ComponentSupervisor(Processes(meter.on_death), meter, AlwaysRestart())
-    program = Program("server", Command(argv, log=folder / "server.log"))
-    supervisor.adopt(Component("server", "server", [program]))
-    await supervisor.supervise(folder / CONTROL_SOCKET, lambda: print(flush=True))
+    meter = ResourceMeter(str(folder))
+    supervisor = ComponentSupervisor(
+        ProcessManager(meter.on_process_exit), meter, AlwaysRestart()
+    )
+    program = SimpleServer("server", Command(argv, log=folder / "server.log"))
+    supervisor.register(Component("server", "server", [program]))
+    await supervisor.supervise(folder / CONTROL_SOCKET_FILE, lambda: print(flush=True))
 
 
 if __name__ == "__main__":

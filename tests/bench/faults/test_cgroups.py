@@ -13,16 +13,16 @@ import pytest
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import (
-    CGROUP_SETTING,
+    CGROUP_ENV_VAR,
     Cgroups,
     FsyncCounter,
     PacketDirection,
-    no_cgroups,
-    no_fsyncs,
+    why_no_cgroups,
+    why_no_fsync_counter,
 )
 
 pytestmark = pytest.mark.skipif(
-    no_cgroups() is not None, reason=f"not on this machine: {no_cgroups()}"
+    why_no_cgroups() is not None, reason=f"not on this machine: {why_no_cgroups()}"
 )
 PATIENCE_S = 10.0
 SILENCE_S = 0.4
@@ -58,7 +58,7 @@ async def server(
     cgroups: Cgroups, name: str, program: str = SERVER
 ) -> AsyncIterator[int]:
     """Run an echo server in a component's cgroup, as its supervisor would."""
-    cgroup = Path(os.environ[CGROUP_SETTING], name)
+    cgroup = Path(os.environ[CGROUP_ENV_VAR], name)
     cgroup.mkdir()
     process = await asyncio.create_subprocess_exec(
         sys.executable,
@@ -103,7 +103,9 @@ async def test_an_isolated_component_is_silent_and_its_neighbour_is_not() -> Non
 
 
 @pytest.mark.parametrize("way", list(PacketDirection))
-async def test_one_way_is_enough_to_stop_a_connection(way: PacketDirection) -> None:
+async def test_dropping_one_direction_is_enough_to_stall_a_connection(
+    way: PacketDirection,
+) -> None:
     with Cgroups.claim() as cgroups:
         async with server(cgroups, "a") as a:
             cgroups.isolate("a", [way])
@@ -112,16 +114,16 @@ async def test_one_way_is_enough_to_stop_a_connection(way: PacketDirection) -> N
             assert await answers(a)
 
 
-async def test_a_cut_concerns_the_ports_named_alone() -> None:
+async def test_port_filter_drops_only_packets_of_the_named_ports() -> None:
     with Cgroups.claim() as cgroups:
         async with server(cgroups, "a") as a, server(cgroups, "b") as b:
             # The test process plays a third component that talks to both.
-            third = Path(os.environ[CGROUP_SETTING], "c")
+            third = Path(os.environ[CGROUP_ENV_VAR], "c")
             third.mkdir()
             before = _own_cgroup()
             (third / "cgroup.procs").write_text(str(os.getpid()))
             try:
-                cgroups.cut("c", [a, 9])
+                cgroups.block_ports("c", [a, 9])
                 assert not await answers(a, within_s=SILENCE_S)
                 assert await answers(b)
                 cgroups.heal()
@@ -130,10 +132,10 @@ async def test_a_cut_concerns_the_ports_named_alone() -> None:
                 before.write_text(str(os.getpid()))
 
 
-async def test_a_cut_also_stops_what_the_other_side_sends_unasked() -> None:
+async def test_port_filter_also_drops_unsolicited_incoming_data() -> None:
     with Cgroups.claim() as cgroups:
         async with server(cgroups, "a", TICKER) as a:
-            third = Path(os.environ[CGROUP_SETTING], "c")
+            third = Path(os.environ[CGROUP_ENV_VAR], "c")
             third.mkdir()
             before = _own_cgroup()
             (third / "cgroup.procs").write_text(str(os.getpid()))
@@ -141,7 +143,7 @@ async def test_a_cut_also_stops_what_the_other_side_sends_unasked() -> None:
                 reader, writer = await asyncio.open_connection("127.0.0.1", a)
                 async with asyncio.timeout(PATIENCE_S):
                     await reader.readexactly(1)
-                cgroups.cut("c", [a])
+                cgroups.block_ports("c", [a])
                 async with asyncio.timeout(PATIENCE_S):
                     while await _hears(reader):
                         pass  # Drain the data already in flight.
@@ -173,7 +175,7 @@ async def test_bytes_sent_are_counted_with_their_headers() -> None:
             assert sent["b"] == 0
 
 
-async def test_loss_of_everything_is_silence() -> None:
+async def test_total_packet_loss_makes_a_component_unreachable() -> None:
     with Cgroups.claim() as cgroups:
         async with server(cgroups, "a") as a:
             cgroups.lose("a", 0.0)
@@ -182,12 +184,12 @@ async def test_loss_of_everything_is_silence() -> None:
             assert not await answers(a, within_s=SILENCE_S)
 
 
-def test_nothing_is_left_behind() -> None:
+def test_closing_cgroups_removes_the_folder_and_environment_variable() -> None:
     with Cgroups.claim():
-        folder = Path(os.environ[CGROUP_SETTING])
+        folder = Path(os.environ[CGROUP_ENV_VAR])
         (folder / "a").mkdir()
     assert not folder.exists()
-    assert CGROUP_SETTING not in os.environ
+    assert CGROUP_ENV_VAR not in os.environ
 
 
 def test_filters_can_be_closed_after_their_cgroup_was_deleted() -> None:
@@ -201,8 +203,8 @@ def test_filters_can_be_closed_after_their_cgroup_was_deleted() -> None:
     assert len(os.listdir("/proc/self/fd")) == descriptors - 3
 
 
-def test_a_component_without_a_cgroup_is_an_error_that_says_why() -> None:
-    with Cgroups.claim() as cgroups, pytest.raises(BenchError, match=CGROUP_SETTING):
+def test_component_without_a_cgroup_raises_an_error_naming_the_setting() -> None:
+    with Cgroups.claim() as cgroups, pytest.raises(BenchError, match=CGROUP_ENV_VAR):
         cgroups.isolate("nobody")
 
 
@@ -218,7 +220,8 @@ def _own_cgroup() -> Path:
 # The kernel's fsync count is exact and covers only one cgroup.
 
 needs_fsyncs = pytest.mark.skipif(
-    no_fsyncs() is not None, reason=f"not on this machine: {no_fsyncs()}"
+    why_no_fsync_counter() is not None,
+    reason=f"not on this machine: {why_no_fsync_counter()}",
 )
 WRITER = """
 import os, sys
@@ -232,9 +235,9 @@ with open(sys.argv[2], "w") as file:
 
 
 @needs_fsyncs
-def test_calls_are_counted_by_component(tmp_path: Path) -> None:
+def test_fsync_calls_are_counted_per_component(tmp_path: Path) -> None:
     with Cgroups.claim():
-        folder = Path(os.environ[CGROUP_SETTING])
+        folder = Path(os.environ[CGROUP_ENV_VAR])
         paths = {name: folder / name for name in ("a", "b", "idle")}
         for path in paths.values():
             path.mkdir()

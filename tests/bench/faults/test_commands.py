@@ -13,8 +13,8 @@ from chandlery.bench.commands.compare import target_errors
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.commands import (
     CommandFailed,
-    injected,
-    shown_output,
+    command_fault,
+    redact_output,
     with_commands,
     without_commands,
 )
@@ -44,7 +44,7 @@ def fault(inject: str, heal: str = "touch healed", timeout_s: float = 60) -> Fau
 
 async def test_the_fault_lasts_for_the_block_and_its_output_is_logged(tmp_path) -> None:
     log = tmp_path / "log"
-    async with injected(
+    async with command_fault(
         fault("echo down; touch broken", "rm broken; echo up >&2"), log, pytest.fail
     ):
         assert (tmp_path / "broken").exists()
@@ -55,7 +55,7 @@ async def test_the_fault_lasts_for_the_block_and_its_output_is_logged(tmp_path) 
 
 async def test_a_failed_injection_is_healed(tmp_path) -> None:
     with pytest.raises(CommandFailed, match="inject command exited with code 3"):
-        async with injected(fault("exit 3"), tmp_path / "log", pytest.fail):
+        async with command_fault(fault("exit 3"), tmp_path / "log", pytest.fail):
             pytest.fail("the fault was not injected")
     assert (tmp_path / "healed").exists()
 
@@ -64,7 +64,7 @@ async def test_commands_that_hang_are_stopped(tmp_path) -> None:
     unhealed: list[str] = []
     hanging = fault("sleep 600", "sleep 600", 0.1)
     with pytest.raises(CommandFailed, match="inject command exceeded"):
-        async with injected(hanging, tmp_path / "log", unhealed.append):
+        async with command_fault(hanging, tmp_path / "log", unhealed.append):
             pass
     assert ["heal command exceeded" in reason for reason in unhealed] == [True]
 
@@ -72,7 +72,7 @@ async def test_commands_that_hang_are_stopped(tmp_path) -> None:
 @pytest.mark.parametrize("inject", ["touch broken", "touch broken; sleep 600"])
 async def test_an_interrupted_fault_is_healed(tmp_path, inject) -> None:
     async def hold() -> None:
-        async with injected(fault(inject), tmp_path / "log", pytest.fail):
+        async with command_fault(fault(inject), tmp_path / "log", pytest.fail):
             await asyncio.Event().wait()
 
     task = asyncio.create_task(hold())
@@ -84,12 +84,12 @@ async def test_an_interrupted_fault_is_healed(tmp_path, inject) -> None:
 
 KILLED = """
 import asyncio, pathlib
-from chandlery.bench.faults.commands import injected
+from chandlery.bench.faults.commands import command_fault
 from chandlery.bench.workload.scenario import Fault
 inject = "touch began; until [ -e go ]; do sleep 0.05; done; touch broken"
 async def main():
     fault = Fault("kill", (), 0, inject=inject, heal="mv broken healed")
-    async with injected(fault, pathlib.Path("log"), print):
+    async with command_fault(fault, pathlib.Path("log"), print):
         pass
 asyncio.run(main())
 """
@@ -120,7 +120,7 @@ def test_a_killed_benchmark_heals_after_the_injection_has_ended(tmp_path) -> Non
 )
 def test_secrets_that_a_command_prints_are_hidden(command, monkeypatch) -> None:
     monkeypatch.setenv("FROM_ENVIRONMENT", "hunter2")
-    assert shown_output(command, "denied: hunter2") == "denied: ***"
+    assert redact_output(command, "denied: hunter2") == "denied: ***"
 
 
 def test_a_stored_scenario_has_no_commands_and_runs_only_the_named_ones() -> None:
@@ -155,6 +155,6 @@ def test_commands_and_declarations_must_fit_the_targets(text, cause) -> None:
 
 
 @pytest.mark.parametrize("key", ["heal", "targets"])
-def test_a_command_needs_its_healing_and_its_target(key) -> None:
+def test_inject_command_requires_a_heal_command_and_a_target(key) -> None:
     with pytest.raises(BenchError, match=key):
         parse_scenario(TEXT.replace(f"\n{key}", "\n#"), "own.toml")

@@ -14,13 +14,13 @@ import pytest
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.devices import (
-    SIZE_MB,
-    Clocks,
-    FsyncErrors,
+    DISK_SIZE_MB,
+    ClockShifter,
+    FsyncErrorInjector,
     SmallDisk,
-    no_clocks,
-    no_disks,
-    no_strace,
+    why_no_clock_shift,
+    why_no_strace,
+    why_no_tmpfs,
 )
 
 DEADLINE_S = 60
@@ -47,7 +47,9 @@ for line in sys.stdin:
 """
 # This wrapper runs the program as a child process.
 PARENT = "import subprocess, sys; sys.exit(subprocess.call(sys.argv[1:]))"
-needs_strace = pytest.mark.skipif(no_strace() is not None, reason=str(no_strace()))
+needs_strace = pytest.mark.skipif(
+    why_no_strace() is not None, reason=str(why_no_strace())
+)
 
 
 @asynccontextmanager
@@ -78,26 +80,26 @@ async def sync(process: asyncio.subprocess.Process) -> str:
 
 @needs_strace
 @pytest.mark.parametrize("before", [(), (sys.executable, "-c", PARENT)])
-async def test_fsync_fails_while_the_disk_is_broken_and_no_longer(
+async def test_fsync_fails_only_while_the_fault_is_injected(
     tmp_path: Path, before: tuple[str, ...]
 ) -> None:
     async with syncing(tmp_path, *before) as process:
         assert await sync(process) == "ok"
-        disk = await FsyncErrors.under([process.pid])
+        disk = await FsyncErrorInjector.attach([process.pid])
         try:
             assert await sync(process) == "5", "EIO"
             assert await sync(process) == "5"
         finally:
-            await disk.mend()
+            await disk.detach()
         assert await sync(process) == "ok"
 
 
 @needs_strace
-async def test_a_process_that_is_gone_is_said_to_be() -> None:
+async def test_fsync_fault_on_an_exited_process_raises_an_error() -> None:
     process = await asyncio.create_subprocess_exec(sys.executable, "-c", "")
     await process.wait()
     with pytest.raises(BenchError, match="no process"):
-        await FsyncErrors.under([process.pid])
+        await FsyncErrorInjector.attach([process.pid])
 
 
 # A small disk keeps its contents, can be filled completely, and can be freed again.
@@ -105,21 +107,21 @@ async def test_a_process_that_is_gone_is_said_to_be() -> None:
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[SmallDisk]:
-    if no_disks() is not None:
-        pytest.skip(f"not on this machine: {no_disks()}")
+    if why_no_tmpfs() is not None:
+        pytest.skip(f"not on this machine: {why_no_tmpfs()}")
     folder = tmp_path / "node1"
     (folder / "tls").mkdir(parents=True)
     (folder / "key.json").write_text("secret")
     (folder / "key.json").chmod(0o600)
     try:
-        made = SmallDisk.under(folder)
+        made = SmallDisk.mount_at(folder)
     except BenchError as refusal:
         pytest.skip(str(refusal))
     yield made
-    made.remove()
+    made.unmount()
 
 
-def test_what_was_there_is_there_with_its_permissions(disk: SmallDisk) -> None:
+def test_small_disk_keeps_existing_files_and_permissions(disk: SmallDisk) -> None:
     key = disk.folder / "key.json"
     assert key.read_text() == "secret"
     assert key.stat().st_mode & 0o777 == 0o600
@@ -127,8 +129,8 @@ def test_what_was_there_is_there_with_its_permissions(disk: SmallDisk) -> None:
     assert [path.name for path in disk.folder.parent.iterdir()] == ["node1"]
 
 
-def test_it_fills_up_and_is_free_again(disk: SmallDisk) -> None:
-    assert disk.fill() > SIZE_MB * 900_000
+def test_small_disk_can_be_filled_and_freed_again(disk: SmallDisk) -> None:
+    assert disk.fill() > DISK_SIZE_MB * 900_000
     with pytest.raises(OSError, match=os.strerror(errno.ENOSPC)):
         (disk.folder / "more").write_bytes(b"x" * 8192)
     disk.free()
@@ -137,8 +139,8 @@ def test_it_fills_up_and_is_free_again(disk: SmallDisk) -> None:
 
 # A clock fault affects only the named processes, and only while it lasts.
 
-if no_clocks() is not None:
-    pytest.skip(f"not on this machine: {no_clocks()}", allow_module_level=True)
+if why_no_clock_shift() is not None:
+    pytest.skip(f"not on this machine: {why_no_clock_shift()}", allow_module_level=True)
 
 HOUR_S = 3600.0
 # For each input line, this program prints the time as it and a child process see it,
@@ -162,7 +164,7 @@ for line in sys.stdin:
 class Clerk:
     """A subprocess that reports the time."""
 
-    def __init__(self, clocks: Clocks) -> None:
+    def __init__(self, clocks: ClockShifter) -> None:
         self.process = subprocess.Popen(
             [sys.executable, "-c", CLOCK_PROGRAM],
             stdin=subprocess.PIPE,
@@ -183,14 +185,16 @@ class Clerk:
 
 
 @pytest.mark.parametrize("hours", [1, -1])
-def test_only_who_is_named_has_the_wrong_time(tmp_path: Path, hours: int) -> None:
-    clocks = Clocks(tmp_path)
+def test_clock_offset_affects_only_the_selected_processes(
+    tmp_path: Path, hours: int
+) -> None:
+    clocks = ClockShifter(tmp_path)
     clerks = [Clerk(clocks), Clerk(clocks)]
     try:
         assert [clerk.hours_ahead() for clerk in clerks] == [{0}, {0}]
-        clocks.set_wrong([clerks[1].process.pid], hours * HOUR_S + 0.5)
+        clocks.set_offset([clerks[1].process.pid], hours * HOUR_S + 0.5)
         assert [clerk.hours_ahead() for clerk in clerks] == [{0}, {hours}]
-        clocks.set_right()
+        clocks.reset()
         assert [clerk.hours_ahead() for clerk in clerks] == [{0}, {0}]
     finally:
         for clerk in clerks:

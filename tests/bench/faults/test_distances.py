@@ -12,15 +12,17 @@ from statistics import median
 import pytest
 
 from chandlery.bench.clients.http import HttpClient
-from chandlery.bench.faults.devices import no_clocks
-from chandlery.bench.faults.distances import Distances
-from chandlery.bench.running.session import Session, SteadyLoad, steady_load
+from chandlery.bench.faults.devices import why_no_clock_shift
+from chandlery.bench.faults.distances import SiteNetwork
+from chandlery.bench.running.session import LoadSession, SteadyLoad, steady_load
 from chandlery.bench.targets.launch import Launcher
 from chandlery.bench.workload.sites import Site, sites_of
-from chandlery.common.processes.meter import MARK
-from chandlery.common.wires import Wires
+from chandlery.common.processes.meter import COMPONENT_ENV_VAR
+from chandlery.common.wires import EmulatedNetwork
 
-pytestmark = pytest.mark.skipif(no_clocks() is not None, reason=str(no_clocks()))
+pytestmark = pytest.mark.skipif(
+    why_no_clock_shift() is not None, reason=str(why_no_clock_shift())
+)
 TRIES = 25
 MANY = 100
 DEADLINE_S = 60
@@ -68,10 +70,10 @@ async def request_s(http: HttpClient) -> float:
 
 
 async def started(
-    distances: Distances, component: str, *words: str
+    distances: SiteNetwork, component: str, *words: str
 ) -> asyncio.subprocess.Process:
     """Start a program as a component of the target."""
-    own = {MARK: f"/any/where:{component}"}
+    own = {COMPONENT_ENV_VAR: f"/any/where:{component}"}
     return await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", *words),
         env={**os.environ, **distances.environment, **own},
@@ -80,7 +82,7 @@ async def started(
 
 
 async def echoes_s(
-    distances: Distances, component: str, port: str, tries: int = TRIES
+    distances: SiteNetwork, component: str, port: str, tries: int = TRIES
 ) -> list[float]:
     """Return the echo times in seconds from this component to the port."""
     client = await started(distances, component, CLIENT, port, str(tries))
@@ -89,17 +91,17 @@ async def echoes_s(
 
 
 @pytest.mark.parametrize("tries_wires", [True, False])
-async def test_any_program_reaches_another_place_after_a_round_trip(
+async def test_connection_to_another_site_takes_one_round_trip(
     tries_wires: bool, tmp_path: Path
 ) -> None:
     sites = sites_of("virginia,frankfurt")
     stands = {"server": 0, "near": 0, "far": 1}
-    distances = await Distances.open(tmp_path, sites, stands, tries_wires=tries_wires)
+    distances = await SiteNetwork.open(tmp_path, sites, stands, tries_wires=tries_wires)
     server = await started(distances, "server", SERVER)
     try:
         assert server.stdout is not None
         port = (await server.stdout.readline()).decode().strip()
-        distances.spread()
+        distances.enable_delays()
         round_trip_s = sites[0].round_trips_ms[1] / 1000
 
         async def quickest_s(component: str) -> float:
@@ -113,20 +115,20 @@ async def test_any_program_reaches_another_place_after_a_round_trip(
         await distances.stop()
 
 
-async def test_where_no_namespace_can_be_made_relays_hold_bytes_back(
+async def test_site_delays_use_relays_when_namespaces_are_unavailable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def refuse() -> Wires:
+    async def refuse() -> EmulatedNetwork:
         raise PermissionError
 
-    monkeypatch.setattr(Wires, "open", refuse)
-    distances = await Distances.open(tmp_path, sites_of("virginia,frankfurt"), {})
+    monkeypatch.setattr(EmulatedNetwork, "open", refuse)
+    distances = await SiteNetwork.open(tmp_path, sites_of("virginia,frankfurt"), {})
     await distances.stop()
     assert distances.method == "relay"
 
 
 @pytest.mark.parametrize("target", ["single", "validators-1"])
-async def test_a_request_takes_the_round_trip_of_its_way_in_both_worlds(
+async def test_request_latency_includes_site_round_trip_on_both_backends(
     target: str, tmp_path: Path
 ) -> None:
     sites: tuple[Site, ...] = sites_of("sydney,frankfurt")
@@ -138,10 +140,10 @@ async def test_a_request_takes_the_round_trip_of_its_way_in_both_worlds(
         centre = running.distances.site_of[component]
         round_trip_s = sites[0].round_trips_ms[1] / 1000
         for site in range(2):
-            seen = await running.distances.entrances(running.descriptor, site)
+            seen = await running.distances.descriptor_for_site(running.descriptor, site)
             http = HttpClient([seen.endpoints[0].url])
             await http.open()
-            running.distances.spread()
+            running.distances.enable_delays()
             count = int(site != centre)
             await assert_round_trips(partial(request_s, http), count, round_trip_s)
             await http.close()
@@ -152,7 +154,7 @@ async def test_a_request_takes_the_round_trip_of_its_way_in_both_worlds(
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("target", ["replicated", "validators-4"])
-async def test_distances_are_true_under_the_load_of_a_comparison(
+async def test_emulated_delays_stay_accurate_under_benchmark_load(
     target: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Measure the median latency that distance adds, for customers and between the
@@ -180,13 +182,15 @@ async def test_distances_are_true_under_the_load_of_a_comparison(
     )
 
 
-async def customers_wait_s(session: Session, component: str) -> dict[int, list[float]]:
+async def customers_wait_s(
+    session: LoadSession, component: str
+) -> dict[int, list[float]]:
     """Return each site's latencies to the same endpoint."""
     distances = session.running.distances
     assert distances is not None
     clients = {}
     for site in range(len(distances.sites)):
-        seen = await distances.entrances(session.descriptor, site)
+        seen = await distances.descriptor_for_site(session.descriptor, site)
         (url,) = [end.url for end in seen.endpoints if end.component == component]
         clients[site] = HttpClient([url])
         await clients[site].open()
@@ -202,7 +206,7 @@ async def customers_wait_s(session: Session, component: str) -> dict[int, list[f
 
 
 async def machines_wait_s(
-    distances: Distances, component: str
+    distances: SiteNetwork, component: str
 ) -> dict[int, list[float]]:
     """Return the latencies to this component from one machine in each site."""
     others = {site: name for name, site in distances.site_of.items()}

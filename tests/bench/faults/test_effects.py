@@ -16,16 +16,21 @@ from typing import Any, cast
 import pytest
 
 from chandlery.bench.clients.control import ComponentState, Control
-from chandlery.bench.faults.cgroups import Cgroups, no_cgroups
-from chandlery.bench.faults.devices import Clocks, SmallDisk, no_clocks, no_disks
-from chandlery.bench.faults.effects import DELAY_S, EFFECTS, LOSS_SHARE
-from chandlery.bench.faults.equipment import Equipment, Places, Relays
-from chandlery.bench.faults.injector import KINDS, FaultInjector, NotRun
-from chandlery.bench.faults.processes import state_of
-from chandlery.bench.targets.launch import short_folder
-from chandlery.bench.workload.fault_kinds import Tool, kinds_using
+from chandlery.bench.faults.cgroups import Cgroups, why_no_cgroups
+from chandlery.bench.faults.devices import (
+    ClockShifter,
+    SmallDisk,
+    why_no_clock_shift,
+    why_no_tmpfs,
+)
+from chandlery.bench.faults.effects import DELAY_S, EFFECT_BY_KIND, LOSS_SHARE
+from chandlery.bench.faults.equipment import FaultTools, LinkRelays, Sites
+from chandlery.bench.faults.injector import KINDS, FaultInjector, FaultUnavailable
+from chandlery.bench.faults.processes import component_state
+from chandlery.bench.targets.launch import short_temp_folder
+from chandlery.bench.workload.fault_kinds import InjectionTool, kinds_using
 from chandlery.common.ports import LOOPBACK, free_ports
-from chandlery.common.processes.control import CONTROL_SOCKET
+from chandlery.common.processes.control import CONTROL_SOCKET_FILE
 from chandlery.common.relay import LinkConditions
 
 DEADLINE_S = 60
@@ -42,7 +47,7 @@ SYMPTOMS = {
 @dataclass
 class Target:
     control: Control
-    equipment: Equipment
+    equipment: FaultTools
     port: int
     peer_port: int
 
@@ -57,12 +62,12 @@ class Target:
         return injector
 
     def supports(self, kind: str) -> bool:
-        with suppress(NotRun):
+        with suppress(FaultUnavailable):
             return bool(self.injector().method(kind))
         return False
 
     async def state(self) -> ComponentState:
-        return await state_of(self.control, "server")
+        return await component_state(self.control, "server")
 
     async def symptoms(self) -> set[str]:
         if (state := (await self.state()).state) != "running":
@@ -75,7 +80,9 @@ class Target:
             return {"cut"}
         felt = {"loss": len(answers) < DATAGRAMS}
         if self.equipment.relays is not None:
-            link = self.equipment.relays.between("server", "peer")[0].forth.weather
+            link = self.equipment.relays.relays_between("server", "peer")[
+                0
+            ].upstream.conditions
             felt |= {"cut": link.cut, "delay": link.delay_s > 0}
             felt["loss"] |= link.loss_share > 0
         return {name for name in felt if felt[name]} | set(answers[-1].split())
@@ -104,11 +111,11 @@ async def target(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Target]:
     """Run the probe target with all the equipment that this machine allows."""
-    if request.param == "kernel" and (reason := no_cgroups()):
+    if request.param == "kernel" and (reason := why_no_cgroups()):
         pytest.skip(reason)
-    monkeypatch.setattr("chandlery.bench.faults.devices.SIZE_MB", 1)
+    monkeypatch.setattr("chandlery.bench.faults.devices.DISK_SIZE_MB", 1)
     monkeypatch.setattr("chandlery.bench.faults.processes.CRASH_RESTART_S", 0.05)
-    folder, equipment, ports = short_folder("probe-"), Equipment(), free_ports(2)
+    folder, equipment, ports = short_temp_folder("probe-"), FaultTools(), free_ports(2)
     async with AsyncExitStack() as stack:
         stack.callback(shutil.rmtree, folder)
         (folder / "disk").mkdir()
@@ -116,13 +123,13 @@ async def target(
             equipment.cgroups = stack.enter_context(Cgroups.claim())
             (equipment.cgroups.folder / "peer").mkdir()
         else:
-            equipment.relays = Relays()
+            equipment.relays = LinkRelays()
             stack.push_async_callback(equipment.relays.stop)
-            await equipment.relays.insert("server", "peer", LOOPBACK, ports[1])
-        if no_disks() is None:
-            equipment.disks["server"] = SmallDisk.under(folder / "disk")
-            stack.callback(equipment.disks["server"].remove)
-        equipment.clocks = None if no_clocks() else Clocks(folder)
+            await equipment.relays.add_relay("server", "peer", LOOPBACK, ports[1])
+        if why_no_tmpfs() is None:
+            equipment.disks["server"] = SmallDisk.mount_at(folder / "disk")
+            stack.callback(equipment.disks["server"].unmount)
+        equipment.clocks = None if why_no_clock_shift() else ClockShifter(folder)
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "tests.bench.faults.probe_target"),
             *(folder, str(ports[0])),
@@ -133,7 +140,7 @@ async def target(
         stack.callback(process.terminate)
         assert process.stdout is not None
         assert await process.stdout.readline()
-        control = Control(folder / CONTROL_SOCKET)
+        control = Control(folder / CONTROL_SOCKET_FILE)
         stack.push_async_callback(control.close)
         running = Target(control, equipment, *ports)
         await running.expect(set())
@@ -141,7 +148,7 @@ async def target(
 
 
 def test_every_kind_in_the_table_has_an_effect() -> None:
-    assert set(EFFECTS) == set(KINDS)
+    assert set(EFFECT_BY_KIND) == set(KINDS)
 
 
 @pytest.mark.parametrize(
@@ -157,7 +164,11 @@ async def test_longer_fault_of_every_pair_outlasts_the_shorter(
     target: Target, longer_first: bool
 ) -> None:
     kinds = [kind for kind in KINDS if target.supports(kind)]
-    assert set(kinds_using(Tool.SUPERVISOR, Tool.FREEZE, Tool.FILTER)) <= set(kinds)
+    assert set(
+        kinds_using(
+            InjectionTool.SUPERVISOR, InjectionTool.FREEZE, InjectionTool.FILTER
+        )
+    ) <= set(kinds)
     lasting = [kind for kind in kinds if kind != "crash"]
     for pair in product(lasting, kinds):
         order = slice(None, None, 1 if longer_first else -1)
@@ -175,8 +186,8 @@ async def test_delay_and_loss_on_one_link_apply_together(target: Target) -> None
     await target.begin("delay")
     await target.begin("loss")
     assert target.equipment.relays is not None
-    (link,) = target.equipment.relays.between("server", "peer")
-    assert link.back.weather == LinkConditions(False, DELAY_S, LOSS_SHARE)
+    (link,) = target.equipment.relays.relays_between("server", "peer")
+    assert link.downstream.conditions == LinkConditions(False, DELAY_S, LOSS_SHARE)
 
 
 @pytest.mark.parametrize("target", ["relay", "kernel"], indirect=True)
@@ -211,7 +222,7 @@ async def test_kill_refuses_connections_and_pause_keeps_the_process(
 async def test_end_of_site_fault_leaves_component_fault_in_force(
     target: Target,
 ) -> None:
-    target.equipment.places = Places(Relays(), {"tokyo": ["server"]})
+    target.equipment.places = Sites(LinkRelays(), {"tokyo": ["server"]})
     longer = await target.begin("pause")
     await (await target.begin("machine-loss", "tokyo")).end()
     assert await target.symptoms() == {"paused"}
@@ -220,6 +231,6 @@ async def test_end_of_site_fault_leaves_component_fault_in_force(
 
 
 async def test_partly_injected_fault_is_undone(target: Target) -> None:
-    with pytest.raises(NotRun, match="no component 'missing'"):
+    with pytest.raises(FaultUnavailable, match="no component 'missing'"):
         await target.begin("pause", "server+missing")
     await target.expect(set())

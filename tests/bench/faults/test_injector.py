@@ -2,29 +2,29 @@
 is unavailable.
 """
 
-from chandlery.bench.faults.cgroups import no_cgroups
-from chandlery.bench.faults.injector import KINDS, capabilities, lines
+from chandlery.bench.faults.cgroups import why_no_cgroups
+from chandlery.bench.faults.injector import KINDS, capabilities, format_capabilities
 
 
-def test_every_kind_that_can_be_asked_for_is_listed() -> None:
+def test_capabilities_list_every_injectable_fault_kind() -> None:
     assert set(KINDS) <= {item.name for item in capabilities()}
 
 
-def test_each_has_means_or_a_reason() -> None:
+def test_every_capability_has_a_method_or_an_unavailability_reason() -> None:
     for item in capabilities():
         assert item.means or item.why_not, item.name
 
 
-def test_the_kernel_is_offered_exactly_where_it_answers() -> None:
+def test_kernel_faults_are_offered_only_when_cgroups_work() -> None:
     offered = {
         item.why_not for item in capabilities() if item.means.startswith("kernel")
     }
-    assert no_cgroups() in offered
+    assert why_no_cgroups() in offered
 
 
-def test_the_table_says_no_with_a_reason() -> None:
-    text = "\n".join(lines())
+def test_capability_table_gives_a_reason_for_unavailable_faults() -> None:
+    text = "\n".join(format_capabilities())
     assert "fsync-error" in text
-    (lies,) = [line for line in lines() if line.startswith("lies")]
+    (lies,) = [line for line in format_capabilities() if line.startswith("lies")]
     assert "no" in lies.split()
     assert "chandlery simulate" in lies

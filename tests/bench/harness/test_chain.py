@@ -12,7 +12,7 @@ from chandlery.bench.clients.interface import Adapter, Operation, Shard
 from chandlery.bench.harness.loading import load_workload
 from chandlery.bench.harness.mistakes import WorkloadError
 from chandlery.bench.load.factory import make_adapter
-from chandlery.bench.targets.launch import Running
+from chandlery.bench.targets.launch import RunningTarget
 from chandlery.bench.targets.remote import make_launcher
 from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.workload.profile import Application
@@ -75,7 +75,9 @@ PLAN = [
 
 
 @asynccontextmanager
-async def opened(running: Running, folder: Path, text: str) -> AsyncIterator[Adapter]:
+async def opened(
+    running: RunningTarget, folder: Path, text: str
+) -> AsyncIterator[Adapter]:
     workload = load_workload(saved(folder, text))
     adapter = make_adapter(running.descriptor, running.folder, workload=workload)
     await adapter.open()
@@ -85,7 +87,7 @@ async def opened(running: Running, folder: Path, text: str) -> AsyncIterator[Ada
         await adapter.close()
 
 
-async def check_deposits(running: Running, folder: Path) -> None:
+async def check_deposits(running: RunningTarget, folder: Path) -> None:
     """Set up in one client, and send each deposit twice from another one."""
     async with opened(running, folder, WORKLOAD) as first:
         setup = await first.setup(4, print)

@@ -13,14 +13,14 @@ from chandlery.bench.commands.workload_options import (
     stored_workload,
 )
 from chandlery.bench.errors import BenchError
-from chandlery.bench.harness.loading import load_copy, load_workload
+from chandlery.bench.harness.loading import load_workload, load_workload_copy
 from chandlery.bench.workload.reading import (
     find_scenario,
     load_scenario,
     parse_scenario,
 )
 from chandlery.bench.workload.schedule import make_plan
-from chandlery.bench.workload.settings import SHIPPED
+from chandlery.bench.workload.settings import SHIPPED_SCENARIOS_DIR
 from chandlery.bench.workload.shop import SHOP
 from tests.bench.harness.files import NOTES, line_of, saved
 
@@ -117,13 +117,17 @@ def test_copy_on_another_machine_has_the_sibling_modules(tmp_path: Path) -> None
     text = "from sizes import WEIGHT\n" + NOTES.replace("weight=2", "weight=WEIGHT")
     source = load_workload(saved(tmp_path / "here", text)).source
     shutil.rmtree(tmp_path / "here")
-    assert load_copy(source, tmp_path / "there").profile.operations[0].weight == 7
+    assert (
+        load_workload_copy(source, tmp_path / "there").profile.operations[0].weight == 7
+    )
 
 
 # Scenarios
 
 
-@pytest.mark.parametrize("name", sorted(path.stem for path in SHIPPED.glob("*.toml")))
+@pytest.mark.parametrize(
+    "name", sorted(path.stem for path in SHIPPED_SCENARIOS_DIR.glob("*.toml"))
+)
 def test_shipped_scenario_uses_only_the_workloads_operations(
     tmp_path: Path, name: str
 ) -> None:
@@ -141,7 +145,7 @@ def test_workload_without_an_optional_part_is_stored_whole(
 ) -> None:
     text = NOTES.replace(left_out, "\n" if "@" in left_out else "unused")
     profile = load_workload(saved(tmp_path, text)).profile
-    for path in SHIPPED.glob("*.toml"):
+    for path in SHIPPED_SCENARIOS_DIR.glob("*.toml"):
         scenario = load_scenario(path, workload=profile)
         assert parse_scenario(scenario.source, "stored").workload == profile
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.cli import configure_lab
-from chandlery.bench.errors import BenchError, Exit
+from chandlery.bench.errors import BenchError, ExitCode
 from chandlery.bench.targets.launch import console_command
 from chandlery.bench.teaching.lab.lessons import LESSONS
 from tests.common.wording import code_blocks, mentions
@@ -22,8 +22,8 @@ def lab(*words: str) -> int:
     return int(arguments.run(arguments))
 
 
-def test_all_five_are_listed(capsys: pytest.CaptureFixture[str]) -> None:
-    assert lab() == Exit.OK
+def test_lab_command_lists_all_five_lessons(capsys: pytest.CaptureFixture[str]) -> None:
+    assert lab() == ExitCode.OK
     text = capsys.readouterr().out
     assert {line.split()[0] for line in text.splitlines() if line.strip()} >= {
         "kill-server",
@@ -32,22 +32,22 @@ def test_all_five_are_listed(capsys: pytest.CaptureFixture[str]) -> None:
         "partition",
         "equivocate",
     }
-    assert lab("--json") == Exit.OK
+    assert lab("--json") == ExitCode.OK
     listed = json.loads(capsys.readouterr().out)
     assert [entry["name"] for entry in listed] == [lesson.name for lesson in LESSONS]
     assert all(entry["about_s"] <= 120 for entry in listed)
 
 
-def test_an_unknown_lesson_names_those_there_are() -> None:
+def test_unknown_lesson_error_lists_the_available_lessons() -> None:
     with pytest.raises(BenchError, match="kill-server, kill-primary"):
         lab("kill-all")
 
 
 @pytest.mark.slow
-def test_the_liar_is_caught_and_the_lesson_tells_it(
+def test_equivocation_lesson_reports_evidence_against_the_validator(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert lab("equivocate", "--out", str(tmp_path)) == Exit.OK
+    assert lab("equivocate", "--out", str(tmp_path)) == ExitCode.OK
     text = capsys.readouterr().out
     assert mentions(
         text, "equivocate", "two blocks", "one block", "evidence", "PREPARE"
@@ -69,11 +69,11 @@ def test_the_liar_is_caught_and_the_lesson_tells_it(
 def test_figures_are_printed_as_json_on_request(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert lab("equivocate", "--json", "--out", str(tmp_path)) == Exit.OK
+    assert lab("equivocate", "--json", "--out", str(tmp_path)) == ExitCode.OK
     assert json.loads(capsys.readouterr().out)["lesson"] == "equivocate"
 
 
-def test_every_lesson_tells_before_and_asks_after() -> None:
+def test_every_lesson_has_an_introduction_and_three_questions() -> None:
     for lesson in LESSONS:
         assert any(text.startswith("What to expect: ") for text in lesson.before)
         assert len(lesson.questions) == 3
@@ -97,7 +97,7 @@ def test_the_guide_names_every_lesson_and_no_other() -> None:
 
 
 @pytest.mark.slow
-def test_its_commands_that_start_no_servers_do_what_it_says(tmp_path: Path) -> None:
+def test_guide_commands_that_need_no_servers_succeed(tmp_path: Path) -> None:
     real = {lesson.name for lesson in LESSONS if lesson.target}
     for words in [words for words in commands() if real.isdisjoint(words)]:
         done = subprocess.run(

@@ -6,21 +6,21 @@ from xml.etree import ElementTree
 
 from chandlery.bench.results.samples import Record
 from chandlery.bench.teaching.lab.diagrams import (
-    FINAL,
-    SHOPPERS,
+    FINALIZED_LABEL,
+    SHOPPERS_LANE,
     STEPS_MAX,
-    TEACHER,
+    TEACHER_LANE,
+    DiagramRow,
     LogEntry,
-    Step,
     as_mermaid,
     as_svg,
     as_text,
-    finals,
-    lanes_of_shop,
-    log_entry,
+    consensus_diagram_rows,
+    finalized_heights,
+    parse_log_entry,
     read_node_log,
-    steps_of,
-    steps_of_shop,
+    shop_diagram_lanes,
+    shop_diagram_rows,
 )
 from chandlery.node.chain.validators import SigningDomain
 from chandlery.node.consensus.codec import encode_message, sign_draft
@@ -33,15 +33,15 @@ from chandlery.node.consensus.messages import (
     RoundChange,
     RoundChangeDraft,
 )
-from chandlery.node.driver.measures import entry_of
+from chandlery.node.driver.measures import to_log_entry
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Hash32
 from tests.bench.made_run import attempted
 from tests.common.wording import mentions
 
 LANES = ["node1", "node2", "node3", "node-4"]
-TOLD = Step(1.5, "node2", ("node1", "node-4"), "PREPARE height 3")
-WITHIN = Step(2.0, "node3", (), "waited; long & enough")
+TOLD = DiagramRow(1.5, "node2", ("node1", "node-4"), "PREPARE height 3")
+WITHIN = DiagramRow(2.0, "node3", (), "waited; long & enough")
 
 
 def test_text_has_a_sender_and_an_arrow_to_each_receiver() -> None:
@@ -73,7 +73,7 @@ def test_svg_is_well_formed_and_escaped() -> None:
     assert "waited; long & enough" in words
 
 
-def test_a_long_diagram_is_cut_and_says_so() -> None:
+def test_long_diagram_is_truncated_with_a_note() -> None:
     lines = as_text(LANES, [TOLD] * (STEPS_MAX + 7))
     assert len(lines) == STEPS_MAX + 2
     assert "7 more" in lines[-1]
@@ -95,11 +95,11 @@ def order(ended_s: float, outcome: str = "ok", error: str | None = None) -> Reco
     return attempted("place_order", ended_s - 0.01, ended_s, outcome, error)
 
 
-def test_faults_states_and_offices_are_in_order_of_time() -> None:
-    steps = steps_of_shop(HAPPENED, [], [(10.0, 31.0)], "balancer")
+def test_fault_state_and_primary_events_are_in_time_order() -> None:
+    steps = shop_diagram_rows(HAPPENED, [], [(10.0, 31.0)], "balancer")
     assert [(step.at_s, step.source, step.label) for step in steps] == [
         (1.0, "db1", "is the primary"),
-        (10.0, TEACHER, "kill"),
+        (10.0, TEACHER_LANE, "kill"),
         (10.2, "db1", "is dead (signal 9)"),
         (30.0, "db2", "is the primary, after db1"),
         (31.0, "db1", "runs again"),
@@ -107,25 +107,25 @@ def test_faults_states_and_offices_are_in_order_of_time() -> None:
     assert steps[1].targets == ("db1",)
 
 
-def test_the_first_failure_and_the_first_service_after_it_are_shown() -> None:
+def test_diagram_shows_the_first_failure_and_the_next_success() -> None:
     records = [order(9.0), order(11.0, "failed", "http_503"), order(12.0, "unknown")]
     records += [order(30.5), order(31.0)]
-    steps = steps_of_shop([], records, [(10.0, 31.0)], "balancer")
+    steps = shop_diagram_rows([], records, [(10.0, 31.0)], "balancer")
     assert [(step.at_s, step.targets) for step in steps] == [
-        (11.0, (SHOPPERS,)),
-        (30.5, (SHOPPERS,)),
+        (11.0, (SHOPPERS_LANE,)),
+        (30.5, (SHOPPERS_LANE,)),
     ]
     assert mentions(steps[0].label, "place order", "not served", "http_503")
     assert mentions(steps[1].label, "place order", "again", "2")
 
 
-def test_who_was_always_served_is_not_drawn() -> None:
-    assert steps_of_shop([], [order(9.0), order(11.0)], [(10.0, 31.0)], "b") == []
+def test_diagram_omits_operations_that_never_failed() -> None:
+    assert shop_diagram_rows([], [order(9.0), order(11.0)], [(10.0, 31.0)], "b") == []
 
 
-def test_the_entrance_stands_beside_the_shoppers() -> None:
-    lanes = lanes_of_shop(["db1", "app1", "balancer"], "balancer")
-    assert lanes == [TEACHER, SHOPPERS, "balancer", "db1", "app1"]
+def test_entry_component_lane_is_next_to_the_shoppers_lane() -> None:
+    lanes = shop_diagram_lanes(["db1", "app1", "balancer"], "balancer")
+    assert lanes == [TEACHER_LANE, SHOPPERS_LANE, "balancer", "db1", "app1"]
 
 
 # Messages between nodes are read from the nodes' own event logs.
@@ -140,7 +140,7 @@ def received(draft: object) -> dict[str, object]:
     """Return a log entry as a node would write it."""
     message = sign_draft(draft, DOMAIN, KEY)  # type: ignore[arg-type]
     assert encode_message(message)
-    return entry_of(MessageReceived(1500, KEY.address, message))
+    return to_log_entry(MessageReceived(1500, KEY.address, message))
 
 
 def test_messages_of_each_kind_are_read_from_their_wire_form() -> None:
@@ -149,18 +149,18 @@ def test_messages_of_each_kind_are_read_from_their_wire_form() -> None:
         (CommitDraft(Commit(5, 2, DIGEST)), "COMMIT", DIGEST.hex()),
     ]
     for draft, what, digest in drafts:
-        heard = log_entry(received(draft), "node2", NAMES, 1.0)
+        heard = parse_log_entry(received(draft), "node2", NAMES, 1.0)
         assert heard == LogEntry(1.0, "node2", what, 5, 2, digest, "node1")
 
 
-def test_a_change_of_round_has_no_block() -> None:
+def test_round_change_message_has_no_block_digest() -> None:
     draft = RoundChangeDraft(RoundChange(5, 3, None, None), ())
-    heard = log_entry(received(draft), "node2", NAMES, 1.0)
+    heard = parse_log_entry(received(draft), "node2", NAMES, 1.0)
     assert heard == LogEntry(1.0, "node2", "ROUND-CHANGE", 5, 3, "", "node1")
 
 
-def test_a_log_is_read_to_its_torn_end(tmp_path: Path) -> None:
-    fired = entry_of(TimerFired(2500, TimerKind.ROUND, 5, 0))
+def test_node_log_is_read_up_to_its_truncated_last_line(tmp_path: Path) -> None:
+    fired = to_log_entry(TimerFired(2500, TimerKind.ROUND, 5, 0))
     prepare = received(PrepareDraft(Prepare(5, 0, DIGEST)))
     log = tmp_path / "events.jsonl"
     lines = [json.dumps(prepare), json.dumps(fired), '{"type": "Messa']
@@ -172,14 +172,14 @@ def test_a_log_is_read_to_its_torn_end(tmp_path: Path) -> None:
     ]
 
 
-def test_a_message_to_several_is_one_step_at_the_first_that_had_it() -> None:
+def test_broadcast_is_one_row_at_its_earliest_receipt() -> None:
     heard = [
         LogEntry(2.0, "node3", "COMMIT", 5, 0, "abcdef12", "node1"),
         LogEntry(1.0, "node2", "COMMIT", 5, 0, "abcdef12", "node1"),
         LogEntry(1.5, "node2", "COMMIT", 6, 0, "abcdef12", "node1"),
-        LogEntry(3.0, "node2", FINAL, 5, 0, "abcdef12"),
+        LogEntry(3.0, "node2", FINALIZED_LABEL, 5, 0, "abcdef12"),
     ]
-    first, last = steps_of(heard, [5])
+    first, last = consensus_diagram_rows(heard, [5])
     assert (first.at_s, first.source, first.targets) == (
         1.0,
         "node1",
@@ -189,13 +189,13 @@ def test_a_message_to_several_is_one_step_at_the_first_that_had_it() -> None:
     assert (last.source, last.targets) == ("node2", ())
 
 
-def test_two_final_blocks_of_one_height_are_seen() -> None:
+def test_two_finalized_blocks_at_one_height_are_detected() -> None:
     heard = [
-        LogEntry(1.0, "node1", FINAL, 5, 0, "aa"),
-        LogEntry(0.9, "node2", FINAL, 5, 0, "bb"),
-        LogEntry(2.0, "node1", FINAL, 6, 1, "cc"),
+        LogEntry(1.0, "node1", FINALIZED_LABEL, 5, 0, "aa"),
+        LogEntry(0.9, "node2", FINALIZED_LABEL, 5, 0, "bb"),
+        LogEntry(2.0, "node1", FINALIZED_LABEL, 6, 1, "cc"),
     ]
-    found = finals(heard)
+    found = finalized_heights(heard)
     assert found[5].digests == {"aa", "bb"}
     assert found[5].at_s == 0.9
     assert (found[6].round, found[6].digests) == (1, {"cc"})

@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 from chandlery.bench.errors import BenchError
-from chandlery.bench.faults.cgroups import Cgroups, no_cgroups
+from chandlery.bench.faults.cgroups import Cgroups, why_no_cgroups
 from chandlery.bench.live.picture import Observer, label_of
-from chandlery.bench.live.traffic import Traffic
+from chandlery.bench.live.traffic import TrafficMeter
 from chandlery.common.documents import read_json
 from chandlery.common.processes.control import call_control
 from tests.browser import Chromium, Guest
@@ -30,7 +30,7 @@ DEADLINE_S = 60
 @pytest.fixture(scope="module")
 def cgroups() -> Iterator[Path | None]:
     """Yield a directory for per-component cgroups, or None if they are unavailable."""
-    if no_cgroups() is not None:
+    if why_no_cgroups() is not None:
         yield None
         return
     with Cgroups.claim() as claimed:
@@ -62,7 +62,7 @@ async def shown(observer: Observer, name: str, wanted: str) -> dict[str, Any]:
             await asyncio.sleep(0.05)
 
 
-async def test_a_part_that_is_killed_from_a_terminal_is_dark(network: Path) -> None:
+async def test_externally_killed_component_is_shown_as_down(network: Path) -> None:
     descriptor = read_json(network / "descriptor.json")
     async with Observer(descriptor) as observer:
         state = await shown(observer, "node2", "up")
@@ -73,11 +73,11 @@ async def test_a_part_that_is_killed_from_a_terminal_is_dark(network: Path) -> N
         assert {("people", "node1"), ("node1", "node2"), ("node2", "node1")} <= pairs
         call_control(descriptor["control"], "kill", component="node2")
         await shown(observer, "node2", "down")
-        await observer.act("node2", "restart")
+        await observer.apply_action("node2", "restart")
         await shown(observer, "node2", "up")
-        await observer.act("node1", "pause")
+        await observer.apply_action("node1", "pause")
         await shown(observer, "node1", "frozen")
-        await observer.act("node1", "resume")
+        await observer.apply_action("node1", "resume")
         await shown(observer, "node1", "up")
 
 
@@ -87,17 +87,17 @@ async def test_a_lost_machine_is_shown_dead_and_restarts_as_a_new_process(
     async with Observer(read_json(network / "descriptor.json")) as observer:
         await shown(observer, "node2", "up")
         before = observer.components[1].pid
-        await observer.act("node2", "machine-loss")
+        await observer.apply_action("node2", "machine-loss")
         await shown(observer, "node2", "down")
         assert observer.components[1].state == "paused"
         with pytest.raises(BenchError, match="restarted"):
-            await observer.act("node2", "resume")
-        await observer.act("node2", "restart")
+            await observer.apply_action("node2", "resume")
+        await observer.apply_action("node2", "restart")
         await shown(observer, "node2", "up")
         assert observer.components[1].pid != before
 
 
-async def test_the_parts_stay_while_the_supervisor_is_slow(
+async def test_components_stay_in_the_diagram_while_supervisor_is_slow(
     network: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def never(*_: object, **__: object) -> None:
@@ -105,7 +105,7 @@ async def test_the_parts_stay_while_the_supervisor_is_slow(
 
     async with Observer(read_json(network / "descriptor.json")) as observer:
         before = await shown(observer, "node1", "up")
-        monkeypatch.setattr("chandlery.bench.live.picture.ASK_TIMEOUT_S", 0.01)
+        monkeypatch.setattr("chandlery.bench.live.picture.QUERY_TIMEOUT_S", 0.01)
         monkeypatch.setattr("chandlery.bench.live.picture.Control.components", never)
         after = await observer.state()
     assert [one["id"] for one in after["parts"]] == [
@@ -113,23 +113,23 @@ async def test_the_parts_stay_while_the_supervisor_is_slow(
     ]
 
 
-async def test_a_part_is_cut_off_and_joined(
+async def test_component_can_be_partitioned_and_reconnected(
     network: Path, cgroups: Path | None
 ) -> None:
     descriptor = read_json(network / "descriptor.json")
     async with Observer(descriptor, cgroups) as observer:
         if cgroups is None:
             with pytest.raises(BenchError, match="cannot be cut here"):
-                await observer.act("node2", "cut")
+                await observer.apply_action("node2", "cut")
             return
-        await observer.act("node2", "cut")
+        await observer.apply_action("node2", "cut")
         state = await shown(observer, "node2", "cut")
         assert all(link["cut"] == ("node2" in link.values()) for link in state["links"])
-        await observer.act("node2", "join")
+        await observer.apply_action("node2", "join")
         await shown(observer, "node2", "up")
 
 
-def test_parts_have_names_that_people_say() -> None:
+def test_components_have_human_readable_labels() -> None:
     names = ("db1", "app2", "edge-eu", "dns1", "balancer", "node10")
     assert [label_of(name) for name in names] == [
         "Database 1",
@@ -142,20 +142,20 @@ def test_parts_have_names_that_people_say() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts messages")
-def test_messages_are_counted_by_who_sent_them(
+def test_message_rates_are_counted_by_sender(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("chandlery.bench.live.traffic.LOOK_EVERY_S", 0.0)
+    monkeypatch.setattr("chandlery.bench.live.traffic.SAMPLE_INTERVAL_S", 0.0)
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = server.getsockname()
-        traffic = Traffic({address: "shop"}, "people")
+        traffic = TrafficMeter({address: "shop"}, "people")
         with socket.create_connection(address) as client, server.accept()[0] as shop:
-            assert traffic.look({"app": (os.getpid(),)}) is not None
+            assert traffic.sample_rates({"app": (os.getpid(),)}) is not None
             for _ in range(10):
                 client.sendall(b"?")
                 assert shop.recv(1) == b"?"
             shop.sendall(b"!")
-            flows = traffic.look({"app": (os.getpid(),)})
+            flows = traffic.sample_rates({"app": (os.getpid(),)})
     assert flows is not None
     assert flows["app", "shop"] == pytest.approx(10 * flows["shop", "app"])
 
@@ -180,7 +180,7 @@ def arena(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[str]:
 
 
 @pytest.mark.needs("chromium")
-def test_parts_are_broken_and_mended_by_mouse_and_by_keyboard(
+def test_components_can_be_killed_and_restarted_by_mouse_and_keyboard(
     arena: str, tmp_path: Path
 ) -> None:
     chromium = Chromium(tmp_path)

@@ -12,17 +12,17 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.live.failures import Failures
-from chandlery.bench.live.server import Rate, make_app
+from chandlery.bench.live.failures import BackgroundErrors
+from chandlery.bench.live.server import ArrivalRate, make_app
 from chandlery.bench.results.folder import (
-    HISTORY,
-    WHOLE,
+    HISTORY_FILE,
+    TRIAL_FILE,
     RunFolder,
     read_json,
     write_json,
 )
 from chandlery.bench.results.samples import LineWriter
-from chandlery.bench.teaching.arena import Door
+from chandlery.bench.teaching.arena import AdmissionFilter
 from chandlery.common.processes.control import ControlServer
 from tests.bench.made_run import make_run, record
 
@@ -49,15 +49,15 @@ async def state_of(client: TestClient[Any, Any], name: str) -> dict[str, Any]:
 async def test_orders_are_shown_as_they_are_written(
     client: TestClient[Any, Any], run: RunFolder
 ) -> None:
-    trial = run.trial("single", 2)
+    trial = run.trial_folder("single", 2)
     before = await state_of(client, "single")
     assert (before["phase"], before["sold"]) == ("running", 0)
-    writer = LineWriter(trial / HISTORY)
+    writer = LineWriter(trial / HISTORY_FILE)
     for number in range(20):
         writer.record(record(number, 10.0))
     writer.record(record(20, 10.0, "failed"))
     writer.flush()
-    with (trial / HISTORY).open("ab") as file:
+    with (trial / HISTORY_FILE).open("ab") as file:
         file.write(b'{"half a li')  # The writer has not finished this line.
     found = await state_of(client, "single")
     assert (found["sold"], found["unserved_all"]) == (20, 1)
@@ -65,7 +65,7 @@ async def test_orders_are_shown_as_they_are_written(
     assert sum(found["orders"]) == 20
     assert found["plain"] == "one server"
     writer.close()
-    write_json(trial / WHOLE, {})
+    write_json(trial / TRIAL_FILE, {})
     assert (await state_of(client, "single"))["phase"] == "done"
 
 
@@ -74,16 +74,16 @@ async def test_a_target_is_not_done_while_its_load_sweep_runs(
 ) -> None:
     assert (await state_of(client, "single"))["phase"] == "done"
     probe = run.probe("single", 99)
-    writer = LineWriter(probe / HISTORY)
+    writer = LineWriter(probe / HISTORY_FILE)
     writer.record(record(0, 10.0))
     writer.close()
     found = await state_of(client, "single")
     assert (found["phase"], found["sold"]) == ("running", 1)
-    write_json(probe / WHOLE, {})
+    write_json(probe / TRIAL_FILE, {})
     assert (await state_of(client, "single"))["phase"] == "done"
 
 
-async def test_what_is_broken_by_hand_never_counts(
+async def test_trial_with_a_manually_injected_fault_is_invalid(
     client: TestClient[Any, Any], run: RunFolder, tmp_path: Path
 ) -> None:
     asked: list[tuple[str, Any]] = []
@@ -122,17 +122,19 @@ async def break_by_hand(
 async def test_failed_background_work_is_logged_and_shown(
     client: TestClient[Any, Any], run: RunFolder, caplog: pytest.LogCaptureFixture
 ) -> None:
-    trial = run.trial("single", 2)
-    Failures(trial).report("Cutting off a site", OSError("no relay"))
+    trial = run.trial_folder("single", 2)
+    BackgroundErrors(trial).report("Cutting off a site", OSError("no relay"))
     assert "no relay" in (await state_of(client, "single"))["failure"]
-    (trial / HISTORY).write_bytes(b"{}\n")
+    (trial / HISTORY_FILE).write_bytes(b"{}\n")
     answer = await client.get("/state.json")
     assert answer.status == 500
     assert "sent_ns" in (await answer.json())["error"]
     assert "KeyError" in caplog.text
 
 
-async def test_no_other_page_may_touch_the_run(client: TestClient[Any, Any]) -> None:
+async def test_cross_origin_requests_to_the_live_server_are_rejected(
+    client: TestClient[Any, Any],
+) -> None:
     other = {"Origin": "https://evil.example"}
     assert (await client.post("/act", json={}, headers=other)).status == 403
     named = {"Host": "evil.example"}
@@ -142,13 +144,13 @@ async def test_no_other_page_may_touch_the_run(client: TestClient[Any, Any]) -> 
     assert "default-src 'self'" in page.headers["Content-Security-Policy"]
 
 
-async def test_the_page_sets_how_many_come_to_an_arena(
+async def test_live_page_sets_the_arena_arrival_rate(
     client: TestClient[Any, Any], run: RunFolder
 ) -> None:
-    Rate(4.0).write(run.path)
+    ArrivalRate(4.0).write(run.path)
     assert (await client.post("/act", json={"rate": 500})).status == 200
-    assert Rate.read(run.path).per_s == Rate.most
-    doors = [Door(0.25), Door(0.25)]
+    assert ArrivalRate.read(run.path).per_s == ArrivalRate.most
+    doors = [AdmissionFilter(0.25), AdmissionFilter(0.25)]
     came = [[door() for _ in range(10_000)] for door in doors]
     assert came[0] == came[1], "the same shoppers come to both worlds"
     assert sum(came[0]) == pytest.approx(2_500, rel=0.1)
@@ -156,7 +158,7 @@ async def test_the_page_sets_how_many_come_to_an_arena(
     assert not any(doors[0]() for _ in range(100))
 
 
-def test_an_arena_ends_by_ctrl_c_and_leaves_nothing(tmp_path: Path) -> None:
+def test_ctrl_c_ends_the_arena_and_leaves_no_process(tmp_path: Path) -> None:
     words = (
         "-m",
         "chandlery",

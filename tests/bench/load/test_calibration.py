@@ -11,12 +11,12 @@ from types import SimpleNamespace
 import pytest
 
 from chandlery.bench.load import generator
-from chandlery.bench.load.generator import ANSWER, NullProtocol, calibrate
+from chandlery.bench.load.generator import NULL_RESPONSE, NullProtocol, calibrate
 from tests.bench.clients_here import CLIENTS_HERE, INSTALLED
 
 
 @pytest.mark.parametrize("client", CLIENTS_HERE)
-async def test_a_client_is_measured_against_a_server_that_does_nothing(
+async def test_calibration_measures_the_client_against_a_null_server(
     client: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     requests, send = [], generator.HttpClient.request
@@ -29,7 +29,9 @@ async def test_a_client_is_measured_against_a_server_that_does_nothing(
     monkeypatch.setattr(generator.HttpClient, "request", counted)
     monkeypatch.setattr(generator, "time", clocks)
     found = await calibrate(client)
-    assert found.requests_per_cpu_s == (len(requests) - generator.ALONE_REQUESTS) / 2
+    assert (
+        found.requests_per_cpu_s == (len(requests) - generator.SEQUENTIAL_REQUESTS) / 2
+    )
     assert found.requests_per_cpu_s > 0
     assert 0 < found.floor_ms_p50 <= found.floor_ms_p99
 
@@ -62,7 +64,7 @@ class Wire:
         self.written += data
 
 
-def test_every_request_is_answered_once_however_it_arrives() -> None:
+def test_null_server_answers_each_request_once_however_it_is_split() -> None:
     request = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
     stream = request * 3
     for size in (1, 7, len(request), len(stream)):
@@ -70,4 +72,4 @@ def test_every_request_is_answered_once_however_it_arrives() -> None:
         protocol._transport = wire  # type: ignore[assignment]
         for at in range(0, len(stream), size):
             protocol.data_received(stream[at : at + size])
-        assert wire.written == ANSWER * 3, size
+        assert wire.written == NULL_RESPONSE * 3, size

@@ -17,21 +17,21 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.analysis.validity import gates
-from chandlery.bench.clients.interface import Answer, Operation, Progress
+from chandlery.bench.analysis.validity import validity_checks
+from chandlery.bench.clients.interface import AttemptResult, Operation, ProgressCallback
 from chandlery.bench.load import generator as module
 from chandlery.bench.load.generator import (
-    REAL_TIME,
-    SHORT_SLICE,
-    USUAL,
-    Clock,
-    Deadlines,
-    Generator,
-    LoadFacts,
+    DEFAULT_POLICY,
+    REAL_TIME_POLICY,
+    SHORT_SLICE_POLICY,
+    DeadlineQueue,
+    GeneratorStats,
+    LoadClock,
+    LoadGenerator,
     PreciseTimer,
     _backoff_ms,
-    scheduling_policy,
-    short_collections,
+    low_latency_scheduling,
+    short_gc_pauses,
 )
 from chandlery.bench.results.history import RawTrial, read_history
 from chandlery.bench.results.samples import (
@@ -47,10 +47,10 @@ from chandlery.bench.workload.scenario import Phases, RetryRule, Scenario
 from chandlery.bench.workload.schedule import Session, Step
 
 MS = 1_000_000
-OK = Answer(Outcome.OK)
-LOST = Answer(Outcome.UNKNOWN, retryable=True, error="reset")
-REFUSED = Answer(Outcome.FAILED, retryable=True, error="refused")
-Perform = Callable[[Operation], Awaitable[Answer]]
+OK = AttemptResult(Outcome.OK)
+LOST = AttemptResult(Outcome.UNKNOWN, retryable=True, error="reset")
+REFUSED = AttemptResult(Outcome.FAILED, retryable=True, error="refused")
+Perform = Callable[[Operation], Awaitable[AttemptResult]]
 
 
 class OneAnswer:
@@ -68,7 +68,7 @@ class OneAnswer:
         return []
 
     async def provision(
-        self, plan: Sequence[Session], customers: int, progress: Progress
+        self, plan: Sequence[Session], customers: int, progress: ProgressCallback
     ) -> dict[str, float]:
         return {}
 
@@ -100,12 +100,12 @@ def visits(count: int, gap_s: float, steps: int = 1) -> list[Session]:
 
 async def run(
     folder: Path, perform: Perform, plan: list[Session], **changes: Any
-) -> tuple[list[Record], LoadFacts]:
+) -> tuple[list[Record], GeneratorStats]:
     timer = PreciseTimer()
     timer.open()
     history, lag = LineWriter(folder / "history"), LineWriter(folder / "lag")
-    clock = Clock.starting_in(0.05, timer)
-    generator = Generator(scenario(**changes), OneAnswer(perform), plan)
+    clock = LoadClock.starting_in(0.05, timer)
+    generator = LoadGenerator(scenario(**changes), OneAnswer(perform), plan)
     try:
         report = await generator.run(clock, history, lag)
     finally:
@@ -115,12 +115,12 @@ async def run(
     return read_history(folder / "history"), report.load
 
 
-async def test_a_stalled_target_is_charged_for_everyone_who_came_meanwhile(
+async def test_latency_includes_queueing_time_while_the_target_is_stalled(
     tmp_path: Path,
 ) -> None:
     gate, stalled = asyncio.Event(), asyncio.Event()
 
-    async def perform(operation: Operation) -> Answer:
+    async def perform(operation: Operation) -> AttemptResult:
         if operation.session.number == 9:
             gate.set()
         stalled.set()
@@ -140,10 +140,10 @@ async def test_a_stalled_target_is_charged_for_everyone_who_came_meanwhile(
 
 
 @pytest.mark.slow
-async def test_patience_ends_an_operation_as_unknown_at_its_full_time(
+async def test_operation_times_out_as_unknown_after_its_full_deadline(
     tmp_path: Path,
 ) -> None:
-    async def perform(operation: Operation) -> Answer:
+    async def perform(operation: Operation) -> AttemptResult:
         await asyncio.Event().wait()
         return OK
 
@@ -158,8 +158,8 @@ async def test_patience_ends_an_operation_as_unknown_at_its_full_time(
 
 
 @pytest.mark.slow
-async def test_nobody_leaves_before_patience_has_run_out(tmp_path: Path) -> None:
-    async def perform(operation: Operation) -> Answer:
+async def test_customer_does_not_give_up_before_the_deadline(tmp_path: Path) -> None:
+    async def perform(operation: Operation) -> AttemptResult:
         return REFUSED
 
     # Use a long backoff, so that stalls on a busy machine do not cost an attempt.
@@ -171,10 +171,10 @@ async def test_nobody_leaves_before_patience_has_run_out(tmp_path: Path) -> None
     assert record.latency_ns >= 1750 * MS, "a time-out counts at its full value"
 
 
-async def test_a_retry_is_the_same_operation_and_ends_as_its_last_answer(
+async def test_retried_operation_takes_the_outcome_of_its_last_attempt(
     tmp_path: Path,
 ) -> None:
-    async def perform(operation: Operation) -> Answer:
+    async def perform(operation: Operation) -> AttemptResult:
         return REFUSED if operation.attempt < 3 else OK
 
     (record,), _ = await run(tmp_path, perform, visits(1, 1))
@@ -184,7 +184,7 @@ async def test_a_retry_is_the_same_operation_and_ends_as_its_last_answer(
 
 
 async def test_a_failure_after_an_unknown_attempt_stays_unknown(tmp_path: Path) -> None:
-    async def perform(operation: Operation) -> Answer:
+    async def perform(operation: Operation) -> AttemptResult:
         return LOST if operation.attempt == 1 else REFUSED
 
     (record,), _ = await run(tmp_path, perform, visits(1, 1))
@@ -192,17 +192,17 @@ async def test_a_failure_after_an_unknown_attempt_stays_unknown(tmp_path: Path) 
     assert len(record.attempts) == 3
 
 
-async def test_a_rejection_is_final_and_the_shopper_leaves(tmp_path: Path) -> None:
-    async def perform(operation: Operation) -> Answer:
-        return Answer(Outcome.FAILED, error="out_of_stock")
+async def test_non_retryable_rejection_ends_the_session(tmp_path: Path) -> None:
+    async def perform(operation: Operation) -> AttemptResult:
+        return AttemptResult(Outcome.FAILED, error="out_of_stock")
 
     records, _ = await run(tmp_path, perform, visits(1, 1, steps=3))
     assert [record.outcome for record in records] == ["failed"]
     assert len(records[0].attempts) == 1
 
 
-async def test_each_step_begins_when_the_last_was_answered(tmp_path: Path) -> None:
-    async def perform(operation: Operation) -> Answer:
+async def test_each_step_starts_after_the_previous_response(tmp_path: Path) -> None:
+    async def perform(operation: Operation) -> AttemptResult:
         return OK
 
     records, _ = await run(tmp_path, perform, visits(1, 1, steps=4))
@@ -210,7 +210,7 @@ async def test_each_step_begins_when_the_last_was_answered(tmp_path: Path) -> No
         assert after.intended_ns >= before.final_ns
 
 
-def judged(folder: Path, records: list[Record], facts: LoadFacts) -> list[str]:
+def judged(folder: Path, records: list[Record], facts: GeneratorStats) -> list[str]:
     """Return the validity gates that fail."""
     raw = RawTrial(
         records,
@@ -222,13 +222,13 @@ def judged(folder: Path, records: list[Record], facts: LoadFacts) -> list[str]:
         {"load": dataclasses.asdict(facts)},
     )
     plan = scenario()
-    found = gates(raw, records, plan.phases, plan.validity)
-    return [gate.name for gate in found if not gate.holds]
+    found = validity_checks(raw, records, plan.phases, plan.validity)
+    return [gate.name for gate in found if not gate.passes]
 
 
 @pytest.mark.slow
 async def test_a_generator_that_stalls_is_invalid(tmp_path: Path) -> None:
-    async def perform(operation: Operation) -> Answer:
+    async def perform(operation: Operation) -> AttemptResult:
         if operation.session.number % 10 == 0:
             until_ns = time.monotonic_ns() + 60 * MS
             while time.monotonic_ns() < until_ns:
@@ -242,7 +242,7 @@ async def test_a_generator_that_stalls_is_invalid(tmp_path: Path) -> None:
     assert late.latency_ns >= late.lag_ns, "latency counts from the intended start"
 
 
-def test_of_several_generators_each_is_judged_and_the_worst_counts() -> None:
+def test_each_generator_is_checked_and_the_worst_decides_validity() -> None:
     plan = scenario()
     fine = {"sessions": 500, "dropped": 0}
     for late_us, dropped, names in (
@@ -266,8 +266,8 @@ def test_of_several_generators_each_is_judged_and_the_worst_counts() -> None:
         loads.append({"load": {"sessions": 500 - dropped, "dropped": dropped}})
         facts = {"load": {"sessions": 5000, "dropped": dropped}, "generators": loads}
         raw = RawTrial([], lag, [], [], [], None, facts)
-        found = gates(raw, [], plan.phases, plan.validity)
-        assert [gate.name for gate in found if not gate.holds] == names
+        found = validity_checks(raw, [], plan.phases, plan.validity)
+        assert [gate.name for gate in found if not gate.passes] == names
 
 
 def test_a_generator_that_used_up_its_core_is_invalid() -> None:
@@ -276,17 +276,17 @@ def test_a_generator_that_used_up_its_core_is_invalid() -> None:
     for used_ms, names in ((790, []), (810, ["generator CPU"])):
         lag = [{"second": 0, "lags_us": [100], "generator_cpu_ms": used_ms}]
         raw = RawTrial([], lag, [], [], [], None, facts)
-        found = gates(raw, [], plan.phases, plan.validity)
-        assert [gate.name for gate in found if not gate.holds] == names
+        found = validity_checks(raw, [], plan.phases, plan.validity)
+        assert [gate.name for gate in found if not gate.passes] == names
 
 
-async def test_dropped_arrivals_are_counted_and_invalid(
+async def test_dropped_arrivals_are_counted_and_invalidate_the_trial(
     tmp_path: Path, monkeypatch: Any
 ) -> None:
-    monkeypatch.setattr("chandlery.bench.load.generator.SESSIONS_UNDER_WAY_MAX", 5)
+    monkeypatch.setattr("chandlery.bench.load.generator.ACTIVE_SESSIONS_MAX", 5)
     gate = asyncio.Event()
 
-    async def perform(operation: Operation) -> Answer:
+    async def perform(operation: Operation) -> AttemptResult:
         if operation.session.number == 0:  # The others arrive within 20 ms.
             asyncio.get_running_loop().call_later(0.5, gate.set)
         await gate.wait()
@@ -298,13 +298,13 @@ async def test_dropped_arrivals_are_counted_and_invalid(
 
 
 @pytest.mark.parametrize(("each_s", "served"), [(0.0, 20), (3_600.0, 1)])
-async def test_a_generator_whose_core_is_used_up_lets_nobody_in(
+async def test_generator_drops_arrivals_when_its_core_is_saturated(
     each_s: float, served: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     spent_s = (50 + each_s * visit for visit in range(20))
     monkeypatch.setattr(time, "thread_time", lambda: next(spent_s))
 
-    async def perform(operation: Operation) -> Answer:
+    async def perform(operation: Operation) -> AttemptResult:
         return OK
 
     records, facts = await run(tmp_path, perform, visits(20, 0.001))
@@ -312,13 +312,13 @@ async def test_a_generator_whose_core_is_used_up_lets_nobody_in(
 
 
 @pytest.mark.parametrize(("has_fault", "dropped"), [(True, 9), (False, 19)])
-async def test_from_a_fault_on_all_come_however_busy_the_generator_is(
+async def test_busy_generator_drops_no_arrivals_after_a_fault(
     has_fault: bool, dropped: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     spent_s = (3_600.0 * visit for visit in range(20))
     monkeypatch.setattr(time, "thread_time", lambda: next(spent_s))
 
-    async def perform(operation: Operation) -> Answer:
+    async def perform(operation: Operation) -> AttemptResult:
         return OK
 
     planned = visits(20, 0.001)
@@ -328,14 +328,14 @@ async def test_from_a_fault_on_all_come_however_busy_the_generator_is(
     assert facts.dropped == dropped
 
 
-async def test_deadlines_end_who_is_late_and_nobody_else() -> None:
-    deadlines, gate = Deadlines(), asyncio.Event()
+async def test_deadline_times_out_only_the_late_task() -> None:
+    deadlines, gate = DeadlineQueue(), asyncio.Event()
 
     async def wait(timeout_s: float) -> None:
-        with deadlines.within(timeout_s):
+        with deadlines.timeout(timeout_s):
             await gate.wait()
 
-    with deadlines.within(0.0):
+    with deadlines.timeout(0.0):
         patient, *late = (asyncio.create_task(wait(s)) for s in (3_600, 0.02, 0.01))
     for task in late:
         with pytest.raises(TimeoutError):
@@ -345,15 +345,15 @@ async def test_deadlines_end_who_is_late_and_nobody_else() -> None:
     await patient
     for _ in range(1_000):
         await wait(3_600)
-    assert len(deadlines._due) == 1
+    assert len(deadlines._deadlines) == 1
     deadlines.close()
 
 
-async def test_a_stop_at_the_moment_of_a_deadline_is_a_stop() -> None:
-    deadlines = Deadlines()
+async def test_cancellation_at_the_deadline_is_not_turned_into_a_timeout() -> None:
+    deadlines = DeadlineQueue()
 
     async def wait() -> None:
-        with deadlines.within(0.0):
+        with deadlines.timeout(0.0):
             try:
                 await asyncio.Event().wait()
             finally:
@@ -364,12 +364,12 @@ async def test_a_stop_at_the_moment_of_a_deadline_is_a_stop() -> None:
     assert task.cancelled()
 
 
-async def test_whom_the_end_of_the_run_meets_is_written_down_as_unknown(
+async def test_operations_interrupted_by_end_of_run_are_recorded_as_unknown(
     tmp_path: Path,
 ) -> None:
     everybody, asked = asyncio.Event(), set[int]()
 
-    async def perform(operation: Operation) -> Answer:
+    async def perform(operation: Operation) -> AttemptResult:
         if operation.session.number == 1 and operation.attempt == 1:
             return LOST  # Its customer backs off before retrying.
         asked.add(operation.session.number)
@@ -388,14 +388,14 @@ async def test_whom_the_end_of_the_run_meets_is_written_down_as_unknown(
     records = {r.session: r for r in read_history(tmp_path / "history")}
     assert {r.outcome for r in records.values()} == {"unknown"}
     assert sorted(records) == [0, 1, 2]
-    assert records[0].is_cut_short
+    assert records[0].is_interrupted
     assert [a.error for a in records[1].attempts] == ["reset"]
 
 
-async def test_retries_are_spread_by_their_jitter_and_the_same_in_every_world(
+async def test_retry_delay_follows_its_seeded_jitter(
     tmp_path: Path,
 ) -> None:
-    async def perform(operation: Operation) -> Answer:
+    async def perform(operation: Operation) -> AttemptResult:
         return REFUSED if operation.attempt < 6 else OK
 
     rule = RetryRule(attempts_max=9, attempt_timeout_ms=5000, backoff_ms=60, jitter=0.5)
@@ -420,12 +420,12 @@ class Knot:
         self.itself = self
 
 
-def test_garbage_is_collected_before_the_beginning() -> None:
+def test_garbage_is_collected_before_the_load_starts() -> None:
     gc.disable()
     try:
         gone = weakref.ref(Knot())
         assert gone() is not None
-        clock = Clock.starting_in(3600, PreciseTimer())
+        clock = LoadClock.starting_in(3600, PreciseTimer())
         assert gone() is None
     finally:
         gc.enable()
@@ -441,7 +441,7 @@ def test_during_a_load_garbage_is_collected_in_small_portions() -> None:
             looked_at.append(sum(len(gc.get_objects(age)) for age in ages))
 
     gc.collect()
-    with short_collections():
+    with short_gc_pauses():
         gone = weakref.ref(Knot())
         gc.callbacks.append(note)
         try:
@@ -465,7 +465,7 @@ async def timer() -> AsyncIterator[PreciseTimer]:
     timer.close()
 
 
-async def test_nobody_wakes_early(timer: PreciseTimer) -> None:
+async def test_precise_timer_never_wakes_a_task_early(timer: PreciseTimer) -> None:
     start_ns = time.monotonic_ns()
     moments = [start_ns + (5 + index * 3) * MS // 2 for index in range(20)]
 
@@ -477,7 +477,7 @@ async def test_nobody_wakes_early(timer: PreciseTimer) -> None:
     assert min(late_ns) >= 0
 
 
-async def test_sleepers_wake_in_the_order_of_their_moments(timer: PreciseTimer) -> None:
+async def test_sleeping_tasks_wake_in_deadline_order(timer: PreciseTimer) -> None:
     start_ns = time.monotonic_ns()
     woken: list[int] = []
 
@@ -501,43 +501,47 @@ async def test_a_cancelled_sleeper_does_not_stop_the_others(
     assert time.monotonic_ns() >= start_ns + 10 * MS
 
 
-async def test_a_timer_that_has_fired_lets_the_loop_sleep(timer: PreciseTimer) -> None:
+async def test_expired_timer_does_not_keep_the_event_loop_awake(
+    timer: PreciseTimer,
+) -> None:
     await timer.sleep_until(time.monotonic_ns() + 20 * MS)
     with selectors.DefaultSelector() as selector:
-        if timer._file is not None:  # on Linux
-            selector.register(timer._file, selectors.EVENT_READ)
+        if timer._timer_fd is not None:  # on Linux
+            selector.register(timer._timer_fd, selectors.EVENT_READ)
         assert selector.select(0) == []
 
 
-async def test_a_moment_that_has_passed_returns_at_once(timer: PreciseTimer) -> None:
+async def test_sleep_until_a_past_time_returns_immediately(timer: PreciseTimer) -> None:
     await asyncio.wait_for(timer.sleep_until(time.monotonic_ns() - MS), 5)
 
 
 # The raised scheduling priority is temporary.
 
 
-def test_what_is_had_is_given_back() -> None:
+def test_scheduling_policy_is_restored_after_the_load() -> None:
     usual = os.sched_getscheduler(0)
-    with scheduling_policy() as name:
-        assert name in (REAL_TIME, SHORT_SLICE, USUAL)
-        if name == REAL_TIME:
+    with low_latency_scheduling() as name:
+        assert name in (REAL_TIME_POLICY, SHORT_SLICE_POLICY, DEFAULT_POLICY)
+        if name == REAL_TIME_POLICY:
             policy = os.sched_getscheduler(0) & ~os.SCHED_RESET_ON_FORK
             assert policy == os.SCHED_RR
     assert os.sched_getscheduler(0) == usual
 
 
-def test_without_privilege_a_short_slice_or_nothing_is_had(monkeypatch) -> None:  # type: ignore[no-untyped-def]
+def test_unprivileged_process_gets_a_short_slice_or_default_scheduling(
+    monkeypatch,
+) -> None:  # type: ignore[no-untyped-def]
     def refuse(*arguments: object) -> None:
         raise PermissionError
 
     monkeypatch.setattr(module.os, "sched_setscheduler", refuse)
-    with scheduling_policy() as name:
-        assert name in (SHORT_SLICE, USUAL)
+    with low_latency_scheduling() as name:
+        assert name in (SHORT_SLICE_POLICY, DEFAULT_POLICY)
 
 
-def test_a_process_started_meanwhile_is_scheduled_as_usual() -> None:
+def test_child_process_does_not_inherit_the_scheduling_policy() -> None:
     usual = os.sched_getscheduler(0)
-    with scheduling_policy():
+    with low_latency_scheduling():
         child = os.fork()
         if child == 0:
             os._exit(0 if os.sched_getscheduler(0) == usual else 1)

@@ -25,31 +25,37 @@ import pytest
 
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.analysis.trial import analyse_trial
-from chandlery.bench.commands.compare import Request, resume, run_all
+from chandlery.bench.commands.compare import RunRequest, measure_all_targets, resume
 from chandlery.bench.errors import BenchError
-from chandlery.bench.faults.devices import no_clocks
+from chandlery.bench.faults.devices import why_no_clock_shift
 from chandlery.bench.load.workers import (
-    Done,
+    ClockPing,
     LoadWorker,
-    Ping,
     WorkerPool,
+    WorkerResult,
     WorkerSettings,
-    default_generators,
+    default_generator_count,
+    estimate_clock_offset,
     merge_histories,
     merge_lags,
-    offset_of,
     open_pool,
-    restored_settings,
+    settings_for_resume,
     worker_settings,
 )
 from chandlery.bench.progress import Terminal
-from chandlery.bench.results.folder import HISTORY, LAG, TRIAL, RunFolder, read_json
+from chandlery.bench.results.folder import (
+    HISTORY_FILE,
+    LAG_FILE,
+    TRIAL_PREFIX,
+    RunFolder,
+    read_json,
+)
 from chandlery.bench.results.history import read_history, read_trial
 from chandlery.bench.results.samples import LineWriter, Record, read_lines
 from chandlery.bench.running.session import run_loop
 from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher
-from chandlery.bench.targets.synthetic_target import Truth
+from chandlery.bench.targets.synthetic_target import SyntheticSettings
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.schedule import make_plan
 from chandlery.bench.workload.sites import sites_of
@@ -74,12 +80,12 @@ async def measure(
     plan: Scenario, members: list[LoadWorker], folder: Path
 ) -> list[dict[str, Any]]:
     """Run one trial with a worker pool and return the target's own log."""
-    truth = json.dumps(vars_of(Truth(plants=True)))
+    truth = json.dumps(vars_of(SyntheticSettings(plants=True)))
     launcher = Launcher("synthetic", folder, truth=truth, sites=plan.sites)
     pool = WorkerPool(members)
     try:
         running = await launcher.start()
-        await pool.greet(version("chandlery"))
+        await pool.collect_worker_info(version("chandlery"))
         trial = TrialPlan(plan, SEED, running, folder, lambda text: None, pool=pool)
         await run_trial(trial)
         log = (running.folder / "truth.jsonl").read_text().splitlines()
@@ -89,7 +95,7 @@ async def measure(
         await launcher.stop()
 
 
-def test_three_generators_do_the_one_schedule_and_find_what_is_planted(
+def test_three_generators_share_one_schedule_and_find_injected_anomalies(
     tmp_path: Path,
 ) -> None:
     plan = scenario(SHORT, faults=False)
@@ -131,8 +137,8 @@ def test_three_generators_do_the_one_schedule_and_find_what_is_planted(
     assert "address" not in json.dumps(generators)
 
 
-@pytest.mark.skipif(no_clocks() is not None, reason=str(no_clocks()))
-def test_with_places_each_generator_has_the_customers_of_one(tmp_path: Path) -> None:
+@pytest.mark.skipif(why_no_clock_shift() is not None, reason=str(why_no_clock_shift()))
+def test_each_generator_serves_the_customers_of_one_site(tmp_path: Path) -> None:
     plan = scenario({**SHORT, "baseline_s": "2"}, faults=False)
     plan = dataclasses.replace(plan, sites=sites_of("london,tokyo"))
     run_loop(measure(plan, [LoadWorker(), LoadWorker()], tmp_path))
@@ -145,11 +151,11 @@ def test_with_places_each_generator_has_the_customers_of_one(tmp_path: Path) -> 
     assert here < there
 
 
-def test_a_generator_that_is_lost_ends_the_trial_with_that_as_its_reason(
+def test_lost_generator_ends_the_trial_with_an_error_naming_it(
     tmp_path: Path,
 ) -> None:
     class Lost(LoadWorker):
-        async def run(self, start_ns: int) -> Done:
+        async def run(self, start_ns: int) -> WorkerResult:
             raise OSError("connection closed by peer")
 
     plan = scenario({**SHORT, "baseline_s": "0.5"}, faults=False)
@@ -163,7 +169,7 @@ def test_generators_of_another_version_are_refused(tmp_path: Path) -> None:
         member = LoadWorker()
         pool = WorkerPool([member])
         try:
-            await pool.greet("0.0.0")
+            await pool.collect_worker_info("0.0.0")
         finally:
             await pool.close()
 
@@ -171,7 +177,7 @@ def test_generators_of_another_version_are_refused(tmp_path: Path) -> None:
         run_loop(greet())
 
 
-def test_what_several_generators_measured_is_kept_when_the_run_is_interrupted(
+def test_interrupted_run_keeps_the_samples_of_all_generators(
     tmp_path: Path,
 ) -> None:
     plan = scenario({**SHORT, "baseline_s": "300"}, faults=False)
@@ -200,12 +206,12 @@ AHEAD_NS = 12_345 * MS
 WALL_AHEAD_NS = -250 * MS
 
 
-def ping(asked_ms: float, there_ms: float, back_ms: float) -> Ping:
+def ping(asked_ms: float, there_ms: float, back_ms: float) -> ClockPing:
     """Return a ping to a clock that is offset by the constants above."""
     read_ns = int((asked_ms + there_ms) * MS)
     answered_ns = read_ns + int(back_ms * MS)
     wall_zero_ns = 1_800_000_000 * 1000 * MS
-    return Ping(
+    return ClockPing(
         int(asked_ms * MS),
         answered_ns,
         wall_zero_ns + answered_ns,
@@ -214,23 +220,23 @@ def ping(asked_ms: float, there_ms: float, back_ms: float) -> Ping:
     )
 
 
-def test_an_even_way_there_and_back_gives_the_offset_exactly() -> None:
-    offset = offset_of([ping(5, 3, 3), ping(20, 1, 1), ping(30, 9, 9)])
+def test_symmetric_round_trip_gives_the_exact_clock_offset() -> None:
+    offset = estimate_clock_offset([ping(5, 3, 3), ping(20, 1, 1), ping(30, 9, 9)])
     assert offset.monotonic_ns == AHEAD_NS
     assert offset.wall_ms == -250
-    assert offset.known_to_ms == 1
+    assert offset.uncertainty_ms == 1
 
 
-def test_an_uneven_way_errs_by_no_more_than_is_said() -> None:
+def test_clock_offset_error_stays_within_the_reported_uncertainty() -> None:
     random = Random(4)
     for _ in range(200):
         pings = [
             ping(n, random.uniform(0.01, 9), random.uniform(0.01, 9)) for n in range(9)
         ]
-        offset = offset_of(pings)
-        assert abs(offset.monotonic_ns - AHEAD_NS) <= offset.known_to_ms * MS + 1
-        assert abs(offset.wall_ms + 250) <= offset.known_to_ms + 1e-6
-        assert offset.known_to_ms == min(p.took_ns for p in pings) / 2 / MS
+        offset = estimate_clock_offset(pings)
+        assert abs(offset.monotonic_ns - AHEAD_NS) <= offset.uncertainty_ms * MS + 1
+        assert abs(offset.wall_ms + 250) <= offset.uncertainty_ms + 1e-6
+        assert offset.uncertainty_ms == min(p.round_trip_ns for p in pings) / 2 / MS
 
 
 # Merging keeps each operation once, with its customer, in order of completion.
@@ -239,7 +245,7 @@ def test_an_uneven_way_errs_by_no_more_than_is_said() -> None:
 def shard_folder(root: Path, shard: int, records: list[Record]) -> Path:
     folder = root / f"generator-{shard + 1}"
     folder.mkdir()
-    history, lag = LineWriter(folder / HISTORY), LineWriter(folder / LAG)
+    history, lag = LineWriter(folder / HISTORY_FILE), LineWriter(folder / LAG_FILE)
     for item in records:
         history.record(item)
     for second in range(2):
@@ -249,7 +255,7 @@ def shard_folder(root: Path, shard: int, records: list[Record]) -> Path:
     return folder
 
 
-def test_histories_are_merged_without_loss_and_customers_counted_back(
+def test_merged_histories_keep_all_records_with_global_customer_numbers(
     tmp_path: Path,
 ) -> None:
     whole = [record(number, 40.0 - number) for number in range(30)]
@@ -274,7 +280,7 @@ def test_histories_are_merged_without_loss_and_customers_counted_back(
     assert [item.final_ns for item in merged] == sorted(i.final_ns for i in whole)
 
 
-def test_every_generators_watch_on_itself_stays_its_own(tmp_path: Path) -> None:
+def test_merged_lag_samples_keep_their_generator_number(tmp_path: Path) -> None:
     folders = [shard_folder(tmp_path, shard, []) for shard in range(2)]
     out = LineWriter(tmp_path / "lag")
     merge_lags(folders, out)
@@ -292,7 +298,7 @@ def test_every_generators_watch_on_itself_stays_its_own(tmp_path: Path) -> None:
 # These tests cover a run's worker settings and their reuse when it resumes.
 
 
-def test_without_a_wish_the_bench_makes_the_load_itself() -> None:
+def test_load_is_generated_in_process_without_worker_options() -> None:
     assert worker_settings(None, "") is None
     assert worker_settings(3, "") == WorkerSettings(3)
     assert worker_settings(None, "tcp://h:1") == WorkerSettings(None, "tcp://h:1")
@@ -301,25 +307,23 @@ def test_without_a_wish_the_bench_makes_the_load_itself() -> None:
             worker_settings(count, "")
 
 
-def test_a_run_that_goes_on_has_the_generators_that_it_had() -> None:
-    here = WorkerSettings(2).recorded(2)
-    assert restored_settings(None, None) is None
-    assert restored_settings(here, None) == WorkerSettings(2)
-    assert restored_settings(here, WorkerSettings(2)) == WorkerSettings(2)
+def test_resumed_run_uses_its_original_generator_settings() -> None:
+    here = WorkerSettings(2).as_manifest_entry(2)
+    assert settings_for_resume(None, None) is None
+    assert settings_for_resume(here, None) == WorkerSettings(2)
+    assert settings_for_resume(here, WorkerSettings(2)) == WorkerSettings(2)
     with pytest.raises(BenchError, match="begun with 2 generators, not 3"):
-        restored_settings(here, WorkerSettings(3))
+        settings_for_resume(here, WorkerSettings(3))
     with pytest.raises(BenchError, match="bench's own process"):
-        restored_settings(None, WorkerSettings(2))
+        settings_for_resume(None, WorkerSettings(2))
 
 
-def test_generators_elsewhere_must_be_named_again_and_their_address_is_not_kept() -> (
-    None
-):
-    elsewhere = WorkerSettings(None, "tcp://h:1").recorded(5)
+def test_remote_generator_address_is_not_stored_and_required_on_resume() -> None:
+    elsewhere = WorkerSettings(None, "tcp://h:1").as_manifest_entry(5)
     assert "tcp" not in str(elsewhere)
     with pytest.raises(BenchError, match="--workers"):
-        restored_settings(elsewhere, None)
-    again = restored_settings(elsewhere, WorkerSettings(None, "tcp://other:1"))
+        settings_for_resume(elsewhere, None)
+    again = settings_for_resume(elsewhere, WorkerSettings(None, "tcp://other:1"))
     assert again == WorkerSettings(5, "tcp://other:1")
 
 
@@ -331,7 +335,7 @@ needs_distributed = pytest.mark.skipif(
 )
 
 
-def test_without_distributed_it_says_what_to_install(
+def test_missing_dask_error_names_the_package_to_install(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(sys.modules, "distributed", None)
@@ -361,7 +365,7 @@ def test_ctrl_c_while_generators_start_ends_the_run() -> None:
 
 
 @needs_distributed
-def test_two_processes_make_one_load(tmp_path: Path) -> None:
+def test_run_with_two_generator_processes_loses_no_order(tmp_path: Path) -> None:
     path = short_scenario(tmp_path, load_s=2)
     words = ["run", str(path), "--target", "synthetic", "--generators", "2"]
     ran = subprocess.run(
@@ -449,7 +453,7 @@ def wait_for(path: Path) -> None:
 
 @needs_distributed
 @pytest.mark.long
-def test_a_run_with_workers_is_stopped_gone_on_with_and_done_again(
+def test_run_with_workers_can_be_stopped_resumed_and_reproduced(
     tmp_path: Path,
 ) -> None:
     with workers(tmp_path) as address:
@@ -458,13 +462,15 @@ def test_a_run_with_workers_is_stopped_gone_on_with_and_done_again(
 
         async def stopped() -> None:
             terminal.stop = asyncio.current_task().cancel  # type: ignore[union-attr]
-            request = Request(tiny(TWICE), ("synthetic",), tmp_path, 5, crew=settings)
-            await run_all(request, terminal)
+            request = RunRequest(
+                tiny(TWICE), ("synthetic",), tmp_path, 5, workers=settings
+            )
+            await measure_all_targets(request, terminal)
 
         with pytest.raises(asyncio.CancelledError):
             run_loop(stopped())
         folder = RunFolder.open((tmp_path / "latest").resolve())
-        whole = [path for _, path in folder.finished("synthetic", TRIAL)]
+        whole = [path for _, path in folder.finished_folders("synthetic", TRIAL_PREFIX)]
         kept = {path: (path / "history.jsonl").read_bytes() for path in whole}
         assert kept
 
@@ -488,7 +494,7 @@ def test_a_run_with_workers_is_stopped_gone_on_with_and_done_again(
         assert "Now over then" in ran.stdout + ran.stderr
 
     for run in (folder.path, tmp_path / "again/latest"):
-        for _, path in RunFolder.open(run).finished("synthetic", TRIAL):
+        for _, path in RunFolder.open(run).finished_folders("synthetic", TRIAL_PREFIX):
             facts = read_json(path / "trial.json")
             shares = [one["load"]["sessions"] for one in facts["generators"]]
             assert len(shares) == WORKERS
@@ -501,6 +507,6 @@ def test_default_generators_grow_with_the_cores_if_dask_is_installed(
 ) -> None:
     finder = "chandlery.bench.load.workers.find_spec"
     monkeypatch.setattr(finder, lambda name: object())
-    assert [default_generators(n) for n in (1, 4, 6, 16, 256)] == [1, 1, 2, 5, 16]
+    assert [default_generator_count(n) for n in (1, 4, 6, 16, 256)] == [1, 1, 2, 5, 16]
     monkeypatch.setattr(finder, lambda name: None)
-    assert default_generators(16) == 1
+    assert default_generator_count(16) == 1

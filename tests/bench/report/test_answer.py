@@ -7,18 +7,32 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.metrics import BY_NAME, interval_of, pooled, values_of
+from chandlery.bench.analysis.metrics import (
+    METRICS_BY_NAME,
+    metric_median_interval,
+    metric_values,
+    pooled_latency,
+)
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.analysis.statistics import Finding
-from chandlery.bench.analysis.validity import Gate
-from chandlery.bench.report.answer import answer
-from chandlery.bench.report.failures import unserved_of
-from chandlery.bench.report.figures import figures_of
-from chandlery.bench.report.page import page_of, summary_lines, write_page
-from chandlery.bench.report.ratios import pair_of
-from chandlery.bench.report.trust import colluders_needed, quorum, trust_of, weakness
+from chandlery.bench.analysis.statistics import ComparisonOutcome
+from chandlery.bench.analysis.validity import ValidityCheck
+from chandlery.bench.report.answer import opening_summary
+from chandlery.bench.report.failures import total_failures
+from chandlery.bench.report.figures import run_as_json
+from chandlery.bench.report.page import (
+    markdown_report,
+    summary_lines,
+    write_html_report,
+)
+from chandlery.bench.report.ratios import compare_targets
+from chandlery.bench.report.trust import (
+    colluders_needed,
+    describe_operator_risk,
+    quorum_size,
+    trust_assumptions,
+)
 from chandlery.bench.results.descriptor import parse_descriptor
-from chandlery.bench.workload.scenario import Load
+from chandlery.bench.workload.scenario import LoadLevel
 from chandlery.node.chain.validators import quorum as quorum_of_nodes
 from tests.bench.made_run import descriptor, make_run, make_series
 from tests.bench.report.test_page import Loads, charts_with_tables, words_of
@@ -37,9 +51,9 @@ def result(tmp_path_factory: pytest.TempPathFactory) -> RunResult:
     return result_of(tmp_path_factory.mktemp("series"), CENTRAL, CHAIN)
 
 
-def test_a_median_goes_with_its_interval_from_rank_to_rank(result: RunResult) -> None:
-    trials = result.targets[1].at("low")
-    found = interval_of(trials, BY_NAME["order_latency_ms_p50"])
+def test_median_comes_with_a_rank_based_confidence_interval(result: RunResult) -> None:
+    trials = result.targets[1].valid_trials_at("low")
+    found = metric_median_interval(trials, METRICS_BY_NAME["order_latency_ms_p50"])
     assert found is not None
     assert found.median == pytest.approx(91.5, rel=0.001)
     assert found.low == pytest.approx(88.0, rel=0.001)
@@ -48,7 +62,7 @@ def test_a_median_goes_with_its_interval_from_rank_to_rank(result: RunResult) ->
 
 
 def test_the_summary_gives_significant_ratios_with_their_intervals(result) -> None:
-    headline, reason = answer(result)
+    headline, reason = opening_summary(result)
     assert headline.index("(single)") < headline.index("(validators-4)")
     assert mentions(reason, "10 orders/s", "9.1 times", "[8.55, 9.89]", "4 times")
 
@@ -56,7 +70,7 @@ def test_the_summary_gives_significant_ratios_with_their_intervals(result) -> No
 def test_a_run_of_one_trial_recommends_nothing(tmp_path: Path) -> None:
     result = analyse_run(make_run(tmp_path))
     assert summary_lines(result)[0] == "Smoke run: one trial per target"
-    headline, reason = answer(result)
+    headline, reason = opening_summary(result)
     assert mentions(headline, "single had an outage of 5.91 s", "validators-4 kept")
     assert not re.search(r"\buse\b|times", headline + reason)
 
@@ -64,27 +78,29 @@ def test_a_run_of_one_trial_recommends_nothing(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("chain", "finding"),
     [
-        ([5.0, 30.0, 8.0, 25.0, 9.0, 40.0], Finding.UNDISTINGUISHED),
-        ([10.1, 10.0, 10.2, 9.9, 10.0, 10.1], Finding.EQUIVALENT),
-        (CHAIN[:5], Finding.TOO_FEW_TRIALS),
+        ([5.0, 30.0, 8.0, 25.0, 9.0, 40.0], ComparisonOutcome.UNDISTINGUISHED),
+        ([10.1, 10.0, 10.2, 9.9, 10.0, 10.1], ComparisonOutcome.EQUIVALENT),
+        (CHAIN[:5], ComparisonOutcome.TOO_FEW_TRIALS),
     ],
 )
 @pytest.mark.slow
 def test_a_ratio_that_is_not_significant_stays_out_of_the_summary(
-    chain: list[float], finding: Finding, tmp_path: Path
+    chain: list[float], finding: ComparisonOutcome, tmp_path: Path
 ) -> None:
     result = result_of(tmp_path, CENTRAL, chain)
-    metric, sides = BY_NAME["order_latency_ms_p50"], ("validators-4", "single")
-    assert pair_of(result, "low", metric, sides).verdict.finding is finding
-    assert "latency" not in answer(result)[1]
+    metric, sides = METRICS_BY_NAME["order_latency_ms_p50"], ("validators-4", "single")
+    assert compare_targets(result, "low", metric, sides).verdict.finding is finding
+    assert "latency" not in opening_summary(result)[1]
 
 
 def test_no_ratio_is_formed_between_unequal_loads(result: RunResult) -> None:
-    assert figures_of(result)["ratios"]
-    own = replace(result.scenario, loads=(Load("low", None, 0.5, with_fault=False),))
+    assert run_as_json(result)["ratios"]
+    own = replace(
+        result.scenario, loads=(LoadLevel("low", None, 0.5, with_fault=False),)
+    )
     unequal = replace(result, scenario=own)
-    assert figures_of(unequal)["ratios"] == []
-    assert "times" not in answer(unequal)[1]
+    assert run_as_json(unequal)["ratios"] == []
+    assert "times" not in opening_summary(unequal)[1]
 
 
 @pytest.mark.slow
@@ -98,25 +114,25 @@ def test_a_rejected_trial_is_published_with_its_reason_and_not_counted(
         line["lags_us"] = [30_000] * 100
     path.write_text("".join(json.dumps(line) + "\n" for line in lines))
     result = analyse_run(run)
-    assert len(result.targets[0].at("low")) == 5
-    page = words_of(write_page(result, run.path / "r.html").read_text())
+    assert len(result.targets[0].valid_trials_at("low")) == 5
+    page = words_of(write_html_report(result, run.path / "r.html").read_text())
     assert mentions(page, "INVALID: generator lag", "p99 30 ms")
-    assert "times" not in answer(result)[1]
-    assert "| Valid trials | 5 | 6 |" in page_of(result)
-    assert "| single | 2 | low | generator lag" in page_of(result)
+    assert "times" not in opening_summary(result)[1]
+    assert "| Valid trials | 5 | 6 |" in markdown_report(result)
+    assert "| single | 2 | low | generator lag" in markdown_report(result)
 
 
 @pytest.mark.slow
 def test_changed_samples_change_medians_and_ratios(tmp_path: Path) -> None:
     run = make_series(tmp_path, {"single": CENTRAL, "validators-4": CHAIN})
-    before = answer(analyse_run(run))[1]
+    before = opening_summary(analyse_run(run))[1]
     for number in range(1, 7):
         path = run.path / f"targets/validators-4/trial-{number}/history.jsonl"
         data = [json.loads(line) for line in path.read_text().splitlines()]
         for item in data:
             item["final_ns"] += 100_000_000
         path.write_text("".join(json.dumps(item) + "\n" for item in data))
-    after = answer(analyse_run(run))[1]
+    after = opening_summary(analyse_run(run))[1]
     assert "9.1" in before
     assert mentions(after, "19.1 times")
 
@@ -127,7 +143,7 @@ def test_the_figures_agree_with_a_recomputation_from_the_raw_lines(
     """The recomputation uses only the raw files and the definition, not
     benchmark code.
     """
-    for target in figures_of(result)["targets"]:
+    for target in run_as_json(result)["targets"]:
         for trial in target["trials"]:
             folder = result.folder / "targets" / target["name"]
             path = folder / f"trial-{trial['trial']}" / "history.jsonl"
@@ -145,16 +161,16 @@ def test_the_figures_agree_with_a_recomputation_from_the_raw_lines(
 
 
 def test_pooled_latencies_hold_every_sample(result: RunResult) -> None:
-    trials = result.targets[0].at("low")
-    summary = pooled(trials, "place_order")
+    trials = result.targets[0].valid_trials_at("low")
+    summary = pooled_latency(trials, "place_order")
     counts = [trial.operations["place_order"].count for trial in trials]
     assert summary.count == sum(counts) == 1800
     assert summary.quantiles_ms[0.99] == pytest.approx(10.3, rel=0.001)
-    assert values_of(trials, BY_NAME["order_latency_ms_p99"]) == []
+    assert metric_values(trials, METRICS_BY_NAME["order_latency_ms_p99"]) == []
 
 
-def test_the_page_is_whole_and_each_chart_has_its_data(result: RunResult) -> None:
-    page = write_page(result, result.folder / "r.html").read_text()
+def test_report_is_self_contained_and_each_chart_has_a_table(result: RunResult) -> None:
+    page = write_html_report(result, result.folder / "r.html").read_text()
     parser = Loads()
     parser.feed(page)
     assert parser.fetched == []
@@ -164,19 +180,19 @@ def test_the_page_is_whole_and_each_chart_has_its_data(result: RunResult) -> Non
 
 def crash(*roles: str) -> tuple[str, str]:
     """Return the crashes that the shop survives, and those that stop it."""
-    trust = trust_of(parse_descriptor(descriptor("central", "r", list(roles))))
+    trust = trust_assumptions(parse_descriptor(descriptor("central", "r", list(roles))))
     survived, _, fatal = trust.crash.partition(" (")
     return survived, fatal
 
 
-def test_a_part_that_is_there_once_stops_everything() -> None:
+def test_unreplicated_component_is_a_single_point_of_failure() -> None:
     for roles in (("server",), ("web", "database")):
         survived, fatal = crash(*roles)
         assert survived == "none"
         assert mentions(fatal, *roles)
 
 
-def test_of_several_any_one_may_die_and_a_cache_may() -> None:
+def test_replicated_components_and_the_cache_tolerate_one_crash() -> None:
     survived, fatal = crash("database", "database", "balancer", "cache")
     assert mentions(survived, "one database", "one cache")
     assert [role in fatal for role in ("balancer", "database", "cache")] == [
@@ -186,19 +202,19 @@ def test_of_several_any_one_may_die_and_a_cache_may() -> None:
     ]
 
 
-def test_a_chain_bears_a_third_of_crashes_or_liars() -> None:
+def test_chain_tolerates_faults_in_under_a_third_of_validators() -> None:
     for count, survived in ((1, []), (3, []), (4, [1, 4])):
         chain = parse_descriptor(descriptor("chain", "v", ["validator"] * count))
-        assert figures_in(trust_of(chain).crash) == survived
+        assert figures_in(trust_assumptions(chain).crash) == survived
 
 
 def harm(count: int, is_verified: bool = True) -> str:
     chain = parse_descriptor(descriptor("chain", "v", ["validator"] * count))
-    return weakness(chain, is_verified)
+    return describe_operator_risk(chain, is_verified)
 
 
-def test_what_colluding_validators_could_do_follows_from_the_quorum() -> None:
-    assert [quorum(n) for n in range(1, 30)] == [
+def test_collusion_thresholds_follow_from_the_quorum_size() -> None:
+    assert [quorum_size(n) for n in range(1, 30)] == [
         quorum_of_nodes(n) for n in range(1, 30)
     ]
     needed = {count: colluders_needed(count) for count in (2, 3, 4, 7)}
@@ -207,16 +223,19 @@ def test_what_colluding_validators_could_do_follows_from_the_quorum() -> None:
     assert [figures_in(harm(n)) for n in (2, 3, 4)] == [[1, 2, 2], [2, 3, 1], [2, 4]]
 
 
-def test_shoppers_who_believe_one_node_are_told_what_they_give_away() -> None:
+def test_report_warns_when_clients_did_not_verify_responses() -> None:
     assert mentions(harm(4, is_verified=False), "did not verify")
     assert not mentions(harm(4), "did not verify")
 
 
-def test_who_was_not_served_in_an_invalid_trial_is_told_apart(tmp_path: Path) -> None:
+def test_failures_in_invalid_trials_are_listed_separately(tmp_path: Path) -> None:
     single = analyse_run(make_run(tmp_path)).targets[0]
-    late = replace(single.shown, gates=[Gate("generator lag p99", 90.0, 5.0, "ms")])
-    both = unserved_of(replace(single, trials=[late, single.shown]))
-    valid = unserved_of(single)
+    late = replace(
+        single.representative_trial,
+        gates=[ValidityCheck("generator lag p99", 90.0, 5.0, "ms")],
+    )
+    both = total_failures(replace(single, trials=[late, single.representative_trial]))
+    valid = total_failures(single)
     assert valid
     assert [one for one in both if "INVALID" not in one.reason] == valid
     assert len(both) == 2 * len(valid)

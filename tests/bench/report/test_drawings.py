@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.report.page import write_page
+from chandlery.bench.report.page import write_html_report
 from tests.bench.made_run import make_run
 from tests.browser import PHONE, Chromium, set_size
 from tests.shop_contract.storefront.conftest import (
@@ -33,7 +33,7 @@ def test_every_chart_is_drawn_and_fits_a_phone(
     tmp_path: Path,
 ) -> None:
     run = make_run(tmp_path / "runs")
-    page = write_page(analyse_run(run), tmp_path / "report.html")
+    page = write_html_report(analyse_run(run), tmp_path / "report.html")
     window = chromium.open_window()
     driver = chromium.at(window)
     set_size(driver, PHONE)

@@ -6,13 +6,23 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.analysis.advice import Case
+from chandlery.bench.analysis.advice import AdviceKind
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.report.answer import advice_of, answer
-from chandlery.bench.report.figures import figures_of
-from chandlery.bench.report.page import page_of, publish, summary_lines, write_page
-from chandlery.bench.results.folder import MANIFEST, RunFolder, read_json, write_json
+from chandlery.bench.report.answer import advice_for_run, opening_summary
+from chandlery.bench.report.figures import run_as_json
+from chandlery.bench.report.page import (
+    markdown_report,
+    publish,
+    summary_lines,
+    write_html_report,
+)
+from chandlery.bench.results.folder import (
+    MANIFEST_FILE,
+    RunFolder,
+    read_json,
+    write_json,
+)
 from tests.bench.made_run import make_series
 from tests.bench.report.test_headline import cell, rewrite
 
@@ -25,9 +35,9 @@ def external(
 ) -> RunFolder:
     """Return a run of a server and a chain, in which the target `name` is external."""
     run = make_series(root, {"single": [10.0] * 2, CHAIN: [chain_ms] * 2})
-    manifest = read_json(run.path / MANIFEST)
+    manifest = read_json(run.path / MANIFEST_FILE)
     texts = [f"{n}:chain=FILE" if n == name else n for n in manifest["targets"]]
-    write_json(run.path / MANIFEST, manifest | {"target_texts": texts})
+    write_json(run.path / MANIFEST_FILE, manifest | {"target_texts": texts})
     facts = read_json(run.target(name) / "target.json")
     facts["descriptor"] |= changes
     write_json(run.target(name) / "target.json", facts)
@@ -38,29 +48,31 @@ def external(
 
 
 def target_of(result: RunResult, name: str) -> dict[str, Any]:
-    return next(t for t in figures_of(result)["targets"] if t["name"] == name)
+    return next(t for t in run_as_json(result)["targets"] if t["name"] == name)
 
 
 @pytest.mark.parametrize(
     ("consensus", "case", "tolerated"),
     [
-        ({"validators": 4}, Case.BY_TRUST, "1 of 4"),
-        ({"validators": 3}, Case.NO_CHAIN, "0"),
-        ({"validators": 7, "protocol": "clique"}, Case.NO_CHAIN, "0"),
-        (None, Case.TRUST_UNKNOWN, "unknown"),
+        ({"validators": 4}, AdviceKind.BY_TRUST, "1 of 4"),
+        ({"validators": 3}, AdviceKind.NO_CHAIN, "0"),
+        ({"validators": 7, "protocol": "clique"}, AdviceKind.NO_CHAIN, "0"),
+        (None, AdviceKind.TRUST_UNKNOWN, "unknown"),
     ],
 )
-def test_the_advice_follows_the_validators(
+def test_advice_for_an_external_chain_depends_on_its_validators(
     tmp_path, consensus, case, tolerated
 ) -> None:
     # The latencies are equal, so only the unmeasured CPU could favour the chain.
     run = external(tmp_path, CHAIN, BY_URL | {"consensus": consensus}, chain_ms=10.0)
     result = analyse_run(run)
-    advice = advice_of(result)
+    advice = advice_for_run(result)
     assert advice.case is case
-    assert case is Case.NO_CHAIN or advice.trusting.names == ("single",)
+    assert case is AdviceKind.NO_CHAIN or advice.for_trusted_operator.names == (
+        "single",
+    )
     assert cell(result, "Byzantine", CHAIN) == tolerated
-    assert ("unknown" in answer(result)[0]) == (consensus is None)
+    assert ("unknown" in opening_summary(result)[0]) == (consensus is None)
 
 
 @pytest.mark.parametrize(
@@ -74,7 +86,9 @@ def test_the_advice_follows_the_validators(
         ),
     ],
 )
-def test_what_was_not_measured_enters_no_total(tmp_path, name, changes, part) -> None:
+def test_unmeasured_components_leave_resource_totals_empty(
+    tmp_path, name, changes, part
+) -> None:
     result = analyse_run(external(tmp_path, name, changes))
     publish(result, tmp_path / "published")
     for shown in (result, read_run(RunFolder.open(tmp_path / "published"))):
@@ -83,16 +97,16 @@ def test_what_was_not_measured_enters_no_total(tmp_path, name, changes, part) ->
         figures = target_of(shown, name)
         assert figures["not_measured"]["cpu_ms_per_order"] == part
         assert figures["medians"]["low"]["cpu_ms_per_order"]["median"] is None
-        assert "cpu_ms_per_order" not in json.dumps(figures_of(shown)["ratios"])
-    page = write_page(result, tmp_path / "report.html").read_text()
-    for text in (page, page_of(result), "\n".join(summary_lines(result))):
+        assert "cpu_ms_per_order" not in json.dumps(run_as_json(shown)["ratios"])
+    page = write_html_report(result, tmp_path / "report.html").read_text()
+    for text in (page, markdown_report(result), "\n".join(summary_lines(result))):
         assert "CPU and disk were not measured" in text
 
 
 def test_limits_that_several_generators_hit_are_added_up(tmp_path) -> None:
     run = external(tmp_path, CHAIN, BY_URL)
     line = json.dumps({"limit": "rate", "requests": 3, "message": "slow down"})
-    (run.trial(CHAIN, 1) / "observations.jsonl").write_text(f"{line}\n{line}\n")
+    (run.trial_folder(CHAIN, 1) / "observations.jsonl").write_text(f"{line}\n{line}\n")
     result = analyse_run(run)
     assert [hit["requests"] for hit in target_of(result, CHAIN)["limits_hit"]] == [6]
     assert "rate limit 6 times" in " ".join(summary_lines(result))

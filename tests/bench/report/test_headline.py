@@ -11,7 +11,7 @@ import pytest
 
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.report.charts import fault_chart, timeline_chart
-from chandlery.bench.report.figures import figures_of
+from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.headline import headline_table
 from chandlery.bench.results.document import Cell, as_lines
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
@@ -40,7 +40,9 @@ def run(tmp_path: Path) -> RunFolder:
     return make_run(tmp_path)
 
 
-def test_latency_outage_and_clients_are_those_of_the_samples(run: RunFolder) -> None:
+def test_headline_latency_outage_and_client_counts_match_the_samples(
+    run: RunFolder,
+) -> None:
     result = analyse_run(run)
     expected = {
         "Order latency p50": ("10", "900"),
@@ -113,7 +115,7 @@ def test_each_of_two_faults_has_its_own_figures(two_faults: RunResult) -> None:
     assert (crash.requests_failed, kill.requests_failed) == (120, 320)
     assert crash.last_failure_s < KILL_S + 6.1
     assert (crash.sells_again, kill.sells_again) == (True, False)
-    outages = figures_of(two_faults)["targets"][0]["outages"]
+    outages = run_as_json(two_faults)["targets"][0]["outages"]
     assert [(o["outage_s"], o["observed_s"], o["orders_lost"]) for o in outages] == [
         (pytest.approx(5.91), 20, 1),
         (None, 16, 2),
@@ -136,7 +138,7 @@ def test_later_slow_orders_add_their_own_time_to_the_outage(
     assert cell(result, "Last affected buyer", "single") == f"after {last}"
 
 
-def test_one_slow_order_at_the_very_end_is_no_failure_to_recover(run) -> None:
+def test_one_slow_final_order_does_not_count_as_unrecovered(run) -> None:
     delay(run.path / TRIAL, [35])
     assert cell(analyse_run(run), "Outage", "single") == "9.91 s"
 
@@ -162,9 +164,11 @@ def delay(trial: Path, seconds) -> None:
 
 def test_a_timeline_shades_only_the_outage(two_faults: RunResult) -> None:
     single = two_faults.targets[0]
-    drawing = timeline_chart(two_faults, single, single.shown).drawing
+    drawing = timeline_chart(two_faults, single, single.representative_trial).drawing
     shaded_s = {
-        title.text.split()[0]: float(box.get("width")) / 100 * single.shown.load_s
+        title.text.split()[0]: float(box.get("width"))
+        / 100
+        * single.representative_trial.load_s
         for box in ElementTree.fromstring(f"<p>{drawing}</p>").iter("rect")
         for title in box
         if title.text
@@ -208,7 +212,7 @@ def test_faults_that_begin_together_share_their_outage(
 
     rewrite(run.path / TRIAL / "events.jsonl", with_second_fault)
     result = analyse_run(run)
-    outages = figures_of(result)["targets"][0]["outages"]
+    outages = run_as_json(result)["targets"][0]["outages"]
     assert [(o["outage_s"], o["observed_s"]) for o in outages] == [
         (pytest.approx(5.91), 36)
     ] * 2
@@ -220,7 +224,7 @@ def test_each_figure_of_a_repeated_fault_is_the_worst_of_its_trials(
 ) -> None:
     """The second trial has the shorter outage, but a late victim and a lost order."""
     add_target(run, descriptor("central", "single", ["server"]), 10.0, 1.0, number=2)
-    delay(second := run.trial("single", 2), [20])
+    delay(second := run.trial_folder("single", 2), [20])
     audit = read_json(second / "audit.json")
     write_json(second / "audit.json", audit | {"orders": audit["orders"][1:]})
     result = analyse_run(run)

@@ -6,8 +6,13 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.report.figures import figures_of
-from chandlery.bench.report.limits import limits_of, main_limits, remarks, size_caveat
+from chandlery.bench.report.figures import run_as_json
+from chandlery.bench.report.limits import (
+    all_caveats,
+    cpu_caveats,
+    main_caveats,
+    precision_caveat,
+)
 from chandlery.bench.report.page import summary_lines
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from tests.bench.made_run import QUICK, SCENARIO, make_run, make_series
@@ -22,7 +27,7 @@ def run(tmp_path: Path) -> RunFolder:
 
 
 def told(run: RunFolder) -> str:
-    return " ".join(remarks(analyse_run(run)))
+    return " ".join(cpu_caveats(analyse_run(run)))
 
 
 def executed_by(run: RunFolder, client: str, **more: str) -> None:
@@ -54,60 +59,60 @@ def others_take(run: RunFolder, trial: str, cores: float) -> None:
         ("Geth/v1.16.1-stable/linux-amd64/go1.24", "Geth/v1.16.1-stable"),
     ],
 )
-def test_a_chain_is_named_with_what_executed_its_blocks(
+def test_report_names_the_block_executor_of_each_chain(
     client: str, executor: str, run: RunFolder
 ) -> None:
     executed_by(run, client)
     result = analyse_run(run)
-    assert mentions(" ".join(limits_of(result)), f"{executor} on validators-4")
-    assert " and ".join(figures_of(result)["targets"][1]["executors"]) == executor
+    assert mentions(" ".join(all_caveats(result)), f"{executor} on validators-4")
+    assert " and ".join(run_as_json(result)["targets"][1]["executors"]) == executor
 
 
 @pytest.mark.parametrize("form", ["compiled", "interpreted", "compiled or interpreted"])
-def test_a_report_tells_whether_nodes_were_compiled(form: str, run: RunFolder) -> None:
-    assert "compile" not in " ".join(limits_of(analyse_run(run)))
+def test_report_states_whether_nodes_were_compiled(form: str, run: RunFolder) -> None:
+    assert "compile" not in " ".join(all_caveats(analyse_run(run)))
     executed_by(run, "chandlery/v0.1.0/native", node=form)
-    said = " ".join(limits_of(analyse_run(run)))
+    said = " ".join(all_caveats(analyse_run(run)))
     assert ("was compiled" in said) == (form == "compiled")
     assert ("`chandlery compile`" in said) == (form != "compiled")
 
 
-def test_of_a_quiet_machine_nothing_is_remarked(run: RunFolder) -> None:
+def test_idle_machine_produces_no_cpu_caveat(run: RunFolder) -> None:
     assert told(run) == ""
     others_take(run, "targets/single/trial-1", 0.1)
     assert told(run) == ""
 
 
-def test_other_programs_on_the_machine_are_remarked_with_what_they_took(
+def test_caveat_reports_cpu_used_by_other_programs(
     run: RunFolder,
 ) -> None:
     others_take(run, "targets/single/trial-1", 0.9)
     said = told(run)
     assert mentions(said, "busy", "single", "programs used 0.9")
-    assert said in limits_of(analyse_run(run))
+    assert said in all_caveats(analyse_run(run))
     assert any(mentions(x, "busy", "single") for x in summary_lines(analyse_run(run)))
-    machine = figures_of(analyse_run(run))["targets"][0]["trials"][0]["machine"]
+    machine = run_as_json(analyse_run(run))["targets"][0]["trials"][0]["machine"]
     assert machine["other_cores"] == pytest.approx(0.9)
 
 
-def test_a_generator_at_its_limit_after_a_fault_is_a_limit(run: RunFolder) -> None:
-    before = limits_of(analyse_run(run))
+def test_generator_saturated_after_a_fault_produces_a_caveat(run: RunFolder) -> None:
+    before = all_caveats(analyse_run(run))
     path = run.path / "targets/single/trial-1/lag.jsonl"
     lines = [json.loads(line) for line in path.read_text().splitlines()]
     at = int(SCENARIO.phases.fault_at_s)
     for line in lines[at - 1 : at + 3]:
         line["generator_cpu_ms"] = 950
     path.write_text("".join(json.dumps(line) + "\n" for line in lines))
-    [added] = [line for line in limits_of(analyse_run(run)) if line not in before]
+    [added] = [line for line in all_caveats(analyse_run(run)) if line not in before]
     assert mentions(added, "single", "trial 1", "load generator", "limit", "3 s")
 
 
-def test_py_evm_is_the_first_limit(run: RunFolder) -> None:
+def test_py_evm_executor_is_the_first_caveat(run: RunFolder) -> None:
     executed_by(run, "chandlery/v0.1.0/pyevm")
-    assert mentions(main_limits(analyse_run(run))[0], "validators-4", "py-evm")
+    assert mentions(main_caveats(analyse_run(run))[0], "validators-4", "py-evm")
 
 
-def test_on_a_busy_machine_the_quick_size_remarks_it_and_stays_valid(
+def test_quick_run_on_a_busy_machine_stays_valid_with_a_caveat(
     run: RunFolder,
 ) -> None:
     path = run.path / "targets/single/trial-1/lag.jsonl"
@@ -116,25 +121,25 @@ def test_on_a_busy_machine_the_quick_size_remarks_it_and_stays_valid(
         line["lags_us"] = [*line["lags_us"][:90], *[20_000] * 10]
     path.write_text("".join(json.dumps(line) + "\n" for line in lines))
     single = analyse_run(run).targets[0]
-    assert not single.shown.is_valid, "with the gates of a measurement"
+    assert not single.representative_trial.is_valid, "with the gates of a measurement"
     (run.path / "scenario.toml").write_text(QUICK)
     single = analyse_run(run).targets[0]
-    assert single.shown.is_valid
+    assert single.representative_trial.is_valid
     assert mentions(told(run), "busy", "single", "generator lag p99")
 
 
-def test_too_few_trials_for_an_interval_are_a_limit(run: RunFolder) -> None:
-    assert mentions(size_caveat(analyse_run(run)), "confidence", "1 valid trial")
+def test_too_few_trials_for_an_interval_produce_a_caveat(run: RunFolder) -> None:
+    assert mentions(precision_caveat(analyse_run(run)), "confidence", "1 valid trial")
 
 
-def test_of_many_trials_it_is_told_how_many_shared_the_machine(tmp_path: Path) -> None:
+def test_caveat_counts_the_trials_that_ran_on_a_busy_machine(tmp_path: Path) -> None:
     run = make_series(tmp_path, {"single": [5.0, 5.0, 5.0]})
     others_take(run, "targets/single/trial-2", 1.0)
     assert mentions(told(run), "busy", "single", "1 of 3 trials")
     assert figures_in(told(run)) == [1, 3, 1]
 
 
-def test_each_world_s_price_of_the_same_page_is_told(run: RunFolder) -> None:
+def test_caveat_gives_catalogue_read_cpu_time_for_each_backend(run: RunFolder) -> None:
     for name, milliseconds in (("single", 0.18), ("validators-4", 2.5)):
         [path] = (run.path / "targets" / name).rglob("trial.json")
         facts = read_json(path)
@@ -143,7 +148,7 @@ def test_each_world_s_price_of_the_same_page_is_told(run: RunFolder) -> None:
     assert mentions(told(run), "CPU", "single 0.18 ms", "validators-4 2.5 ms")
 
 
-def test_what_shoppers_spend_on_verifying_is_told_apart(run: RunFolder) -> None:
+def test_client_verification_cpu_is_reported_separately(run: RunFolder) -> None:
     assert "verify" not in told(run)
     path = run.path / CHAIN / "trial-1" / "observations.jsonl"
     block = {"final_ns": 10**9, "transactions": 40}

@@ -13,14 +13,19 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.report.answer import answer, problems_of, verdict
-from chandlery.bench.report.figures import figures_of
+from chandlery.bench.report.answer import audit_summary, opening_summary, run_problems
+from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.headline import FAULT_NAMES, headline_table
-from chandlery.bench.report.limits import limits_of, main_limits
-from chandlery.bench.report.page import summary_lines, write_page
-from chandlery.bench.report.sections import sections_of
+from chandlery.bench.report.limits import all_caveats, main_caveats
+from chandlery.bench.report.page import summary_lines, write_html_report
+from chandlery.bench.report.sections import detail_sections
 from chandlery.bench.results.document import Chart, as_lines
-from chandlery.bench.results.folder import ELSEWHERE, RunFolder, read_json, write_json
+from chandlery.bench.results.folder import (
+    REMOTE_WORKERS_LABEL,
+    RunFolder,
+    read_json,
+    write_json,
+)
 from chandlery.bench.workload.scenario import FAULT_KINDS
 from tests.bench.made_run import KILL_S, make_run, make_series
 from tests.common.wording import mentions
@@ -37,7 +42,7 @@ def run(tmp_path: Path) -> RunFolder:
 
 
 def page_of(run: RunFolder) -> str:
-    return write_page(analyse_run(run), run.path / "report.html").read_text()
+    return write_html_report(analyse_run(run), run.path / "report.html").read_text()
 
 
 def words_of(page: str) -> str:
@@ -68,8 +73,8 @@ def charts_with_tables(page: str) -> int:
     return len(figures)
 
 
-def test_the_figures_are_those_of_the_samples(run: RunFolder) -> None:
-    single, chain, missing = figures_of(analyse_run(run))["targets"]
+def test_report_figures_match_the_raw_samples(run: RunFolder) -> None:
+    single, chain, missing = run_as_json(analyse_run(run))["targets"]
     trial = single["trials"][0]
     orders = trial["operations"]["place_order"]
     assert orders["latency_ms"]["p50"] == pytest.approx(10.0, rel=0.001)
@@ -120,9 +125,9 @@ def test_orders_that_could_not_be_read_back_are_not_called_lost(run: RunFolder) 
     write_json(folder / "trial.json", {**trial, "audit_error": "too many results"})
     result = analyse_run(run)
     assert not result.passes
-    said = verdict(result)
+    said = audit_summary(result)
     assert mentions(said, "none of 760", "1 trial", "read back")
-    assert figures_of(result)["targets"][0]["trials"][0]["orders"] is None
+    assert run_as_json(result)["targets"][0]["trials"][0]["orders"] is None
     page = page_of(run)
     assert "not read back" in words_of(page)
     assert "orders read back" in words_of(page)
@@ -136,7 +141,7 @@ def test_an_order_removed_from_the_audit_is_reported_lost(run: RunFolder) -> Non
     result = analyse_run(run)
     assert not result.passes
     assert len(result.targets[0].trials[0].orders.lost) == 1
-    assert mentions(verdict(result), "1 of 1,460", "lost")
+    assert mentions(audit_summary(result), "1 of 1,460", "lost")
     assert badges_on(page_of(run)) & {"passed", "failed"} == {"failed"}
     assert any(mentions(line, "FAILED", "order lost") for line in summary_lines(result))
 
@@ -154,11 +159,13 @@ def test_a_lagging_generator_makes_the_run_invalid(run: RunFolder) -> None:
     path.write_text("".join(json.dumps(line) + "\n" for line in lines))
     result = analyse_run(run)
     assert not result.targets[0].trials[0].is_valid
-    assert any(mentions(x, "single", "trial 1", "INVALID") for x in problems_of(result))
+    assert any(
+        mentions(x, "single", "trial 1", "INVALID") for x in run_problems(result)
+    )
     assert badges_on(page_of(run)) & {"valid", "invalid"} == {"invalid"}
 
 
-def test_a_missing_target_is_named_everywhere_and_dropped_nowhere(
+def test_unmeasured_target_is_named_in_report_and_summary(
     run: RunFolder,
 ) -> None:
     result = analyse_run(run)
@@ -168,7 +175,7 @@ def test_a_missing_target_is_named_everywhere_and_dropped_nowhere(
     assert any(mentions(x, "cdn", "nginx said <no>") for x in summary_lines(result))
 
 
-def test_every_kind_of_fault_has_its_words() -> None:
+def test_every_fault_kind_has_a_report_label() -> None:
     assert set(FAULT_NAMES) >= set(FAULT_KINDS)
 
 
@@ -209,7 +216,9 @@ def test_the_page_is_one_well_formed_file_that_fetches_nothing(run: RunFolder) -
 
 def test_every_chart_has_its_table(run: RunFolder) -> None:
     page = page_of(run)
-    blocks = [block for part in sections_of(analyse_run(run)) for block in part.blocks]
+    blocks = [
+        block for part in detail_sections(analyse_run(run)) for block in part.blocks
+    ]
     titles = [block.title for block in blocks if isinstance(block, Chart)]
     for words in (("order", "latency"), ("CPU",)):
         assert any(mentions(title, *words) for title in titles)
@@ -228,17 +237,17 @@ def test_a_run_in_which_nothing_could_start_still_has_a_report(run: RunFolder) -
 
 
 @pytest.mark.slow
-def test_of_a_target_that_was_found_running_no_machine_is_claimed(
+def test_report_claims_no_hardware_for_an_external_target(
     run: RunFolder,
 ) -> None:
     def told() -> str:
-        return " ".join(limits_of(analyse_run(run)))
+        return " ".join(all_caveats(analyse_run(run)))
 
     assert mentions(told(), "generator shared", "2 cores", "no network delay")
     path = run.path / "manifest.json"
     manifest = read_json(path)
     texts = ["single", "validators-4:chain=https://node.example", "cdn"]
-    manifest["generators"] = {"count": 3, "where": ELSEWHERE}
+    manifest["generators"] = {"count": 3, "where": REMOTE_WORKERS_LABEL}
     write_json(path, {**manifest, "target_texts": texts})
     assert not mentions(told(), "no network delay")
     assert mentions(told(), "validators-4 ran on unknown", "3 remote generators")
@@ -246,8 +255,13 @@ def test_of_a_target_that_was_found_running_no_machine_is_claimed(
 
 def test_the_first_screen_has_a_sentence_a_table_charts_and_limits(run) -> None:
     result, first = analyse_run(run), first_screen_of(page_of(run))
-    limits = main_limits(result)
-    parts = [answer(result)[0], "Outage (RTO)", "seconds since the fault", *limits]
+    limits = main_caveats(result)
+    parts = [
+        opening_summary(result)[0],
+        "Outage (RTO)",
+        "seconds since the fault",
+        *limits,
+    ]
     positions = [first.index(part) for part in parts]
     assert positions == sorted(positions)
     assert 3 <= len(limits) <= 5
@@ -255,7 +269,7 @@ def test_the_first_screen_has_a_sentence_a_table_charts_and_limits(run) -> None:
 
 def test_the_terminal_ends_with_the_table_and_three_limits(run: RunFolder) -> None:
     result = analyse_run(run)
-    limits = [f"- {line}" for line in main_limits(result)[:3]]
+    limits = [f"- {line}" for line in main_caveats(result)[:3]]
     end = [*as_lines([headline_table(result)]), "", *limits]
     assert summary_lines(result)[-len(end) :] == end
 
@@ -271,7 +285,7 @@ def test_a_target_that_lost_an_order_is_not_recommended(tmp_path: Path) -> None:
     assert mentions(first_screen_of(page), "single, trial 1 FAILED", "order lost")
 
 
-def test_a_page_is_made_without_what_measures() -> None:
+def test_report_does_not_import_the_measurement_modules() -> None:
     """The report imports neither the load generator, the faults, the clients nor their
     dependencies.
     """

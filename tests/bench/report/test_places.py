@@ -6,18 +6,18 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.advice import Death, death_of
-from chandlery.bench.analysis.regions import places_of
+from chandlery.bench.analysis.advice import FailureSeverity, worst_failure_severity
+from chandlery.bench.analysis.regions import site_results
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.report.answer import answer
+from chandlery.bench.report.answer import opening_summary
 from chandlery.bench.report.regions import (
-    LINKS,
-    place_lines,
-    places_section,
-    places_table,
+    LINK_METHOD_NOTES,
+    region_lines,
+    regions_section,
+    regions_table,
 )
 from chandlery.bench.results.document import Chart, as_html
-from chandlery.bench.results.folder import PACKETS, RELAY
+from chandlery.bench.results.folder import PACKET_LINKS, RELAY_LINKS
 from chandlery.bench.workload.reading import load_scenario
 from chandlery.bench.workload.sites import city_tables, sites_of
 from tests.bench.made_run import QUICK, attempted, make_run
@@ -34,7 +34,7 @@ def result(tmp_path: Path) -> RunResult:
     return analyse_run(run)
 
 
-def test_waits_belong_to_the_place_of_the_customer(tmp_path: Path) -> None:
+def test_latency_is_attributed_to_the_region_of_the_customer(tmp_path: Path) -> None:
     path = tmp_path / "own.toml"
     path.write_text(QUICK)
     scenario = load_scenario(path, "london,tokyo")
@@ -44,7 +44,7 @@ def test_waits_belong_to_the_place_of_the_customer(tmp_path: Path) -> None:
         for customer, wait_s in ((0, 0.1), (1, 0.3), (2, 0.1))
     ]
     left = attempted("browse", 40, 41, "failed", customer=1, session=99)
-    london, tokyo = places_of([*records, left], records, scenario, 35.0)
+    london, tokyo = site_results([*records, left], records, scenario, 35.0)
     assert (london.name, london.orders) == ("london", 60)
     assert (tokyo.name, tokyo.orders) == ("tokyo", 30)
     assert london.order_ms == pytest.approx(100, rel=0.01)
@@ -52,38 +52,45 @@ def test_waits_belong_to_the_place_of_the_customer(tmp_path: Path) -> None:
     assert (london.after_fault, tokyo.after_fault, tokyo.served_after) == (0, 1, 0)
 
 
-def test_places_stand_against_architectures(result: RunResult) -> None:
-    table = places_table(result)
+def test_region_table_has_a_row_per_region(result: RunResult) -> None:
+    table = regions_table(result)
     assert [row[0] for row in table.rows] == ["london", "tokyo"]
     assert all(len(row) == len(table.header) for row in table.rows)
-    assert len(place_lines(result)) == 2
-    section = places_section(result)
+    assert len(region_lines(result)) == 2
+    section = regions_section(result)
     assert [type(b) for b in section.blocks if isinstance(b, Chart)] == [Chart]
     assert "nearest to the clients" in as_html(section.blocks)
 
 
-def test_real_packets_are_claimed_only_where_every_trial_had_them(
+def test_packet_level_emulation_is_claimed_only_if_all_trials_used_it(
     result: RunResult,
 ) -> None:
-    *others, last = [trial for target in result.measured for trial in target.trials]
+    *others, last = [
+        trial for target in result.measured_targets for trial in target.trials
+    ]
     for trial in others:
         trial.facts["links"] = "packets"
-    assert escape(LINKS[RELAY]) in as_html(places_section(result).blocks)
+    assert escape(LINK_METHOD_NOTES[RELAY_LINKS]) in as_html(
+        regions_section(result).blocks
+    )
     last.facts["links"] = "packets"
-    assert escape(LINKS[PACKETS]) in as_html(places_section(result).blocks)
+    assert escape(LINK_METHOD_NOTES[PACKET_LINKS]) in as_html(
+        regions_section(result).blocks
+    )
 
 
-def test_a_run_in_one_place_has_no_such_part(tmp_path: Path) -> None:
+def test_single_site_run_has_no_regions_section(tmp_path: Path) -> None:
     result = analyse_run(make_run(tmp_path))
-    assert places_section(result).blocks == []
-    assert place_lines(result) == []
+    assert regions_section(result).blocks == []
+    assert region_lines(result) == []
 
 
 @pytest.mark.parametrize(
-    ("dark", "death"), [("london", Death.CLOSED), ("tokyo", Death.TURNS_AWAY)]
+    ("dark", "death"),
+    [("london", FailureSeverity.CLOSED), ("tokyo", FailureSeverity.TURNS_AWAY)],
 )
-def test_a_shop_is_closed_while_the_place_of_its_only_server_is_dark(
-    tmp_path: Path, dark: str, death: Death
+def test_shop_is_down_during_the_outage_of_its_only_region(
+    tmp_path: Path, dark: str, death: FailureSeverity
 ) -> None:
     """Recovering only when the scenario restores the site does not count
     as surviving.
@@ -97,5 +104,5 @@ def test_a_shop_is_closed_while_the_place_of_its_only_server_is_dark(
         replace(fault, role="place", component=dark, running_s=fault.asked_s + 10)
     ]
     result = replace(result, scenario=replace(result.scenario, sites=sites))
-    assert death_of(result, target) is death
-    assert mentions(answer(result)[0], "region outage")
+    assert worst_failure_severity(result, target) is death
+    assert mentions(opening_summary(result)[0], "region outage")

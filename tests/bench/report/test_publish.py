@@ -8,13 +8,13 @@ from statistics import mean
 
 import pytest
 
-from chandlery.bench.analysis.published import FIGURES, RESULTS, read_run
+from chandlery.bench.analysis.published import FIGURES_FILE, RESULTS_FILE, read_run
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.report.answer import ABRIDGED
+from chandlery.bench.report.answer import ABRIDGED_NOTE
 from chandlery.bench.report.charts import day_chart
-from chandlery.bench.report.figures import medians_of
-from chandlery.bench.report.limits import limits_of
-from chandlery.bench.report.page import headline_charts, page_of, publish
+from chandlery.bench.report.figures import medians_as_json
+from chandlery.bench.report.limits import all_caveats
+from chandlery.bench.report.page import headline_charts, markdown_report, publish
 from chandlery.bench.results.document import Section, as_markdown
 from chandlery.bench.results.folder import RunFolder, read_json
 from tests.bench.made_run import ORDERS_PER_S, make_run, make_series
@@ -32,15 +32,15 @@ def runs():
 
 
 @pytest.mark.lint
-def test_every_published_figure_is_what_the_stored_data_say(runs) -> None:
+def test_published_pages_match_their_stored_data(runs) -> None:
     """The golden test of the reports' wording. After a change to what reports say,
     regenerate the pages with `make republish` and review the diff."""
     for path, text in republish.pages(runs).items():
         assert path.read_text() == text, "run `make republish`"
     for run in runs.values():
         assert not run.is_abridged
-        medians = json.loads(json.dumps(medians_of(run)))
-        assert read_json(run.folder / FIGURES) == medians
+        medians = json.loads(json.dumps(medians_as_json(run)))
+        assert read_json(run.folder / FIGURES_FILE) == medians
         charts = {chart.file: chart.svg for chart in headline_charts(run)}
         assert charts
         assert {svg.name: svg.read_text() for svg in run.folder.glob("*.svg")} == charts
@@ -60,12 +60,12 @@ def test_no_measurement_is_typed_outside_the_generated_block(page: str) -> None:
     assert re.findall(r"\d (?:[µm]?s|orders/s|Mi?B|%|times)(?!\w)", typed) == []
 
 
-def test_each_limit_of_a_published_run_stands_once(runs) -> None:
+def test_each_caveat_of_a_published_run_appears_once(runs) -> None:
     pages = republish.pages(runs)
     index = pages[republish.RESULTS / "README.md"]
     for run in runs.values():
         both = index + pages[run.folder / "README.md"]
-        assert {both.count(f"\n- {line}") for line in limits_of(run)} == {1}
+        assert {both.count(f"\n- {line}") for line in all_caveats(run)} == {1}
 
 
 def test_the_readme_says_which_figures_were_not_measured(tmp_path: Path) -> None:
@@ -94,7 +94,7 @@ def test_component_figures_name_their_commit_or_their_absence(tmp_path: Path) ->
     assert table.rows[0][:2] == ["Growth", "12.3 ms"]
 
 
-def test_a_varying_load_is_published_with_its_course_over_time(tmp_path: Path) -> None:
+def test_varying_load_is_published_with_a_time_series_chart(tmp_path: Path) -> None:
     run = make_run(tmp_path / "runs")
     assert day_chart(analyse_run(run)) is None
     path = run.path / "scenario.toml"
@@ -111,22 +111,24 @@ def test_a_varying_load_is_published_with_its_course_over_time(tmp_path: Path) -
 def test_a_repeated_trial_is_listed_with_its_repetition(tmp_path: Path) -> None:
     run = make_series(tmp_path, {"single": [10.0] * 3})
     for number, repetition, dropped in ((1, 1, 100), (2, 1, 0), (3, 2, 100)):
-        path = run.trial("single", number) / "trial.json"
+        path = run.trial_folder("single", number) / "trial.json"
         facts = read_json(path)
         facts["repetition"], facts["load"]["dropped"] = repetition, dropped
         path.write_text(json.dumps(facts))
     result = analyse_run(run)
-    rows = re.findall(r"\| single \| (\d) \| low \|.*\| (.*) \|", page_of(result))
+    rows = re.findall(
+        r"\| single \| (\d) \| low \|.*\| (.*) \|", markdown_report(result)
+    )
     assert rows == [("1", "as trial 2"), ("3", "no")]
     assert "| 2 of 3; 1 repeated |" in republish.index_page({"series": result})
 
 
 def test_publishing_in_place_leaves_the_measured_data_alone(tmp_path: Path) -> None:
     folder = shutil.copytree(STANDARD, tmp_path / "standard")
-    before = (folder / RESULTS).read_bytes()
+    before = (folder / RESULTS_FILE).read_bytes()
     result = read_run(RunFolder.open(folder))
     page = publish(result, folder).read_text()
-    assert (folder / RESULTS).read_bytes() == before
+    assert (folder / RESULTS_FILE).read_bytes() == before
     assert f"chandlery {result.manifest['packages']['chandlery']}" in page
     assert "](failure.svg)" in page
 
@@ -137,11 +139,11 @@ def test_the_readme_shows_the_same_figures_as_the_full_report(runs) -> None:
     rows = re.findall(r"(?m)^\|[^|]*\(`(.+)`\) \|(.*)", table)
     assert [name for name, _ in rows] == [target.name for target in run.targets]
     quoted = figures_in(" ".join(cells for _, cells in rows))
-    assert set(quoted) <= set(figures_in(page_of(run)))
+    assert set(quoted) <= set(figures_in(markdown_report(run)))
 
 
 @pytest.mark.parametrize("kind", ["one trial", "several"])
-def test_a_page_is_the_same_with_the_samples_and_without(
+def test_published_page_is_identical_with_and_without_samples(
     kind: str, tmp_path: Path
 ) -> None:
     run = make_run(tmp_path / "runs")
@@ -150,10 +152,10 @@ def test_a_page_is_the_same_with_the_samples_and_without(
         run = make_series(tmp_path / "runs", waits)
     result = analyse_run(run)
     page = publish(result, tmp_path / "page")
-    assert page.read_text() == page_of(result)
-    assert (tmp_path / "page" / RESULTS).stat().st_size < 100_000
+    assert page.read_text() == markdown_report(result)
+    assert (tmp_path / "page" / RESULTS_FILE).stat().st_size < 100_000
     again = publish(read_run(RunFolder.open(page.parent)), page.parent)
-    assert again.read_text() == page_of(result)
+    assert again.read_text() == markdown_report(result)
 
 
 @pytest.mark.slow
@@ -163,27 +165,27 @@ def test_a_page_of_an_earlier_release_has_medians_and_advises_nothing(
     waits = {"single": [10.0] * 6, "validators-4": [80.0] * 6}
     run = make_series(tmp_path / "runs", waits)
     folder = publish(analyse_run(run), tmp_path / "page").parent
-    (folder / RESULTS).unlink()
+    (folder / RESULTS_FILE).unlink()
     page = publish(read_run(RunFolder.open(folder)), folder).read_text()
-    assert ABRIDGED in page
+    assert ABRIDGED_NOTE in page
     assert re.search(r"p50, ms \| 10 \[10, 10\] \| 80(\.1)? \[", page)
 
 
 @pytest.mark.slow
-def test_a_published_page_is_no_run_to_report_but_one_to_compare(
+def test_published_run_is_rejected_by_report_but_accepted_by_gate(
     tmp_path: Path,
 ) -> None:
     run = make_series(tmp_path / "runs", {"single": [10.0] * 6})
     page = publish(analyse_run(run), tmp_path / "page").parent
-    before = (page / FIGURES).read_text()
+    before = (page / FIGURES_FILE).read_text()
     ran = bench("report", str(page))
     assert ran.returncode == 2
     assert f"bench publish {page} --to {page}" in ran.stderr
-    assert (page / FIGURES).read_text() == before
+    assert (page / FIGURES_FILE).read_text() == before
     assert bench("gate", str(run.path), "--against", str(page)).returncode == 0
 
 
-def test_what_another_run_left_in_the_folder_is_not_told_as_this_ones(
+def test_publishing_removes_stale_files_of_another_run(
     tmp_path: Path,
 ) -> None:
     page = publish(analyse_run(make_run(tmp_path / "runs")), tmp_path / "page").parent
@@ -192,18 +194,18 @@ def test_what_another_run_left_in_the_folder_is_not_told_as_this_ones(
     publish(published, page)
     names = {path.name for path in STANDARD.iterdir() if path.is_file()}
     assert {path.name for path in page.iterdir()} == names
-    assert (page / "README.md").read_text() == page_of(published)
+    assert (page / "README.md").read_text() == markdown_report(published)
 
 
 def test_changed_results_change_the_page(tmp_path: Path) -> None:
     page = publish(analyse_run(make_run(tmp_path / "runs")), tmp_path / "page")
     before = page.read_text()
-    path = page.parent / RESULTS
+    path = page.parent / RESULTS_FILE
     data = json.loads(path.read_text())
     data["targets"][0]["trials"][0]["operations"]["place_order"]["latency"][
         "quantiles_ms"
     ]["0.5"] = 4321.0
     path.write_text(json.dumps(data))
-    after = page_of(read_run(RunFolder.open(page.parent)))
+    after = markdown_report(read_run(RunFolder.open(page.parent)))
     assert "4,321" in after
     assert "4,321" not in before

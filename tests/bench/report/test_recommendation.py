@@ -13,10 +13,15 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.analysis.advice import Case, Criterion
+from chandlery.bench.analysis.advice import AdviceKind, Criterion
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.report.answer import advice_of, answer
-from chandlery.bench.results.folder import MANIFEST, RunFolder, read_json, write_json
+from chandlery.bench.report.answer import advice_for_run, opening_summary
+from chandlery.bench.results.folder import (
+    MANIFEST_FILE,
+    RunFolder,
+    read_json,
+    write_json,
+)
 from tests.bench.made_run import (
     KILL_S,
     SCENARIO,
@@ -41,7 +46,7 @@ class Shop:
     (None if nothing was killed), and an optional defect in its samples.
     """
 
-    waits_ms: tuple[float, ...] = (10.0,)
+    latencies_ms: tuple[float, ...] = (10.0,)
     outage_s: float | None = None
     spoil: Spoil | None = None
     validators: int = 0
@@ -121,7 +126,7 @@ def one_in(count: int, spoil: Spoil) -> Spoil:
 def make(root: Path, shops: dict[str, Shop]) -> RunResult:
     """Store the run's samples and analyse them as the command does."""
     run = RunFolder.create(root, "made")
-    trials = max(len(shop.waits_ms) for shop in shops.values())
+    trials = max(len(shop.latencies_ms) for shop in shops.values())
     text = SCENARIO.source
     if trials > 1:
         text += f'\n[trials]\ncount = {trials}\n[[load]]\nname = "low"\n'
@@ -129,7 +134,7 @@ def make(root: Path, shops: dict[str, Shop]) -> RunResult:
     (run.path / "scenario.toml").write_text(text)
     for name, shop in shops.items():
         add_shop(run, name, shop, trials > 1)
-    write_json(run.path / MANIFEST, manifest_of(run, [*shops], text))
+    write_json(run.path / MANIFEST_FILE, manifest_of(run, [*shops], text))
     return analyse_run(run)
 
 
@@ -140,7 +145,7 @@ def add_shop(run: RunFolder, name: str, shop: Shop, has_loads: bool) -> None:
         return
     roles = ["validator"] * shop.validators or ROLES[name]
     data = descriptor("chain" if shop.validators else "central", name, roles)
-    for number, wait_ms in enumerate(shop.waits_ms, 1):
+    for number, wait_ms in enumerate(shop.latencies_ms, 1):
         facts_of_load = {
             "load_name": "low",
             "repetition": number,
@@ -148,7 +153,7 @@ def add_shop(run: RunFolder, name: str, shop: Shop, has_loads: bool) -> None:
             "with_fault": True,
         }
         add_target(run, data, wait_ms, shop.outage_s or 0.0, number)
-        trial = run.trial(name, number)
+        trial = run.trial_folder(name, number)
         if has_loads:
             facts = read_json(trial / "trial.json")
             write_json(trial / "trial.json", {**facts, **facts_of_load})
@@ -162,30 +167,31 @@ FOR_GOOD_S = SCENARIO.phases.load_s - KILL_S
 CHAIN = Shop((80.0,), validators=4)
 CHEAP = Shop(spoil=takes_no_more)
 SLOW = Shop((4000.0,))
-Best = tuple[Case, tuple[str, ...]]
+Best = tuple[AdviceKind, tuple[str, ...]]
 """The kind of recommendation and its targets: first those for users who trust one
 operator, then the chain for those who do not.
 """
-CHAIN_FOR_ALL: Best = (Case.ONE, ("v",))
-NONE_HELD: Best = (Case.NONE_HELD, ())
-NONE_FIT: Best = (Case.NONE_FIT, ())
-UNTOLD: Best = (Case.UNTOLD, ())
+CHAIN_FOR_ALL: Best = (AdviceKind.ONE, ("v",))
+NONE_HELD: Best = (AdviceKind.NONE_HELD, ())
+NONE_FIT: Best = (AdviceKind.NONE_FIT, ())
+UNTOLD: Best = (AdviceKind.UNTOLD, ())
 
 
 def by_trust(*names: str, chain: str = "v") -> Best:
-    return Case.BY_TRUST, (*names, chain)
+    return AdviceKind.BY_TRUST, (*names, chain)
 
 
 def no_chain(*names: str) -> Best:
-    return Case.NO_CHAIN, names
+    return AdviceKind.NO_CHAIN, names
 
 
 def best_of(result: RunResult) -> Best:
-    advice = advice_of(result)
+    advice = advice_for_run(result)
     names = {
-        Case.BY_TRUST: advice.trusting.names + advice.shared.names,
-        Case.ONE: advice.shared.names,
-        Case.NO_CHAIN: advice.trusting.names,
+        AdviceKind.BY_TRUST: advice.for_trusted_operator.names
+        + advice.for_shared_control.names,
+        AdviceKind.ONE: advice.for_shared_control.names,
+        AdviceKind.NO_CHAIN: advice.for_trusted_operator.names,
     }
     return advice.case, names.get(advice.case, ())
 
@@ -426,7 +432,7 @@ RUNS: dict[str, tuple[dict[str, Shop], Best]] = {
     ),
     "no centralized shop": (
         {"u": Shop(validators=7), "v": CHAIN},
-        (Case.ONE, ("u",)),
+        (AdviceKind.ONE, ("u",)),
     ),
 }
 
@@ -439,7 +445,7 @@ def shows_candles(line: dict[str, Any]) -> dict[str, Any]:
     return {**line, "outcome": "ok", "attempts": attempts}
 
 
-def test_a_shop_that_only_shows_its_candles_is_closed(tmp_path: Path) -> None:
+def test_shop_that_serves_reads_but_no_orders_counts_as_down(tmp_path: Path) -> None:
     looks = rewritten("history.jsonl", shows_candles)
     shops = {
         "replicated": Shop(outage_s=FOR_GOOD_S, spoil=looks),
@@ -447,7 +453,7 @@ def test_a_shop_that_only_shows_its_candles_is_closed(tmp_path: Path) -> None:
     }
     result = make(tmp_path, shops)
     assert best_of(result) == CHAIN_FOR_ALL
-    assert mentions(answer(result)[0], "replicated did not recover")
+    assert mentions(opening_summary(result)[0], "replicated did not recover")
 
 
 @pytest.mark.parametrize(
@@ -458,7 +464,7 @@ def test_a_shop_that_only_shows_its_candles_is_closed(tmp_path: Path) -> None:
         (FOR_GOOD_S - 2, ("had an outage of 33.9 s",)),
     ],
 )
-def test_how_a_shop_outlived_a_part_is_told_as_it_was(
+def test_summary_describes_how_the_shop_survived_a_component_failure(
     outage_s: float, words: tuple[str, ...], tmp_path: Path
 ) -> None:
     shops = {
@@ -467,10 +473,10 @@ def test_how_a_shop_outlived_a_part_is_told_as_it_was(
     }
     result = make(tmp_path, shops)
     assert best_of(result) == no_chain("replicated")
-    assert mentions(answer(result)[0], f"replicated {words[0]}")
+    assert mentions(opening_summary(result)[0], f"replicated {words[0]}")
 
 
-def test_the_command_says_it_first_and_its_exit_code_tells_of_a_miss(
+def test_command_prints_the_recommendation_and_exits_1_on_slo_miss(
     tmp_path: Path,
 ) -> None:
     shops = {"single": Shop(spoil=refuses), "v": CHAIN}
@@ -478,15 +484,15 @@ def test_the_command_says_it_first_and_its_exit_code_tells_of_a_miss(
     ran = bench("report", str(result.folder))
     assert ran.returncode == 1
     assert best_of(result) == CHAIN_FOR_ALL
-    assert answer(result)[0] in ran.stdout
+    assert opening_summary(result)[0] in ran.stdout
     assert mentions(ran.stdout, "0 of 300 orders", "0 of 300 sessions", "(paused)")
 
 
 HEADLINE_WORDS = {
-    Case.BY_TRUST: ("operator",),
-    Case.NONE_HELD: ("no target", "SLO"),
-    Case.NONE_FIT: ("no target", "recommended"),
-    Case.UNTOLD: ("no recommendation",),
+    AdviceKind.BY_TRUST: ("operator",),
+    AdviceKind.NONE_HELD: ("no target", "SLO"),
+    AdviceKind.NONE_FIT: ("no target", "recommended"),
+    AdviceKind.UNTOLD: ("no recommendation",),
 }
 
 
@@ -498,7 +504,7 @@ def named_in(headline: str, result: RunResult) -> tuple[str, ...]:
 
 @pytest.mark.parametrize("name", RUNS)
 @pytest.mark.slow
-def test_a_made_up_run_gives_its_best_answer_in_any_order(
+def test_synthetic_run_gives_expected_recommendation_in_any_target_order(
     name: str, tmp_path: Path
 ) -> None:
     shops, best = RUNS[name]
@@ -508,15 +514,17 @@ def test_a_made_up_run_gives_its_best_answer_in_any_order(
     for target in result.targets:
         if len(target.trials) == 1:
             target.trials.append(replace(target.trials[0], repetition=2))
-    told, (case, names) = answer(result), best
+    told, (case, names) = opening_summary(result), best
     assert mentions(told[0], *HEADLINE_WORDS.get(case, ()))
     assert named_in(told[0], result) == names
     for turned in permutations(result.targets):
-        assert answer(replace(result, targets=[*turned])) == told
+        assert opening_summary(replace(result, targets=[*turned])) == told
 
 
 @pytest.mark.slow
-def test_among_chains_alone_each_choice_has_its_reason(tmp_path: Path) -> None:
+def test_chain_only_run_records_the_criterion_for_each_elimination(
+    tmp_path: Path,
+) -> None:
     shops = {
         "validators-1": Shop(steady(10.0), validators=1),
         "validators-4": Shop(steady(40.0), validators=4),
@@ -525,6 +533,8 @@ def test_among_chains_alone_each_choice_has_its_reason(tmp_path: Path) -> None:
     }
     result = make(tmp_path, shops)
     tied = ("validators-4", "validators-4-plain")
-    assert best_of(result) == (Case.BY_TRUST, ("validators-1", *tied))
-    assert advice_of(result).shared.beaten == ((Criterion.WAIT, ("validators-7",)),)
-    assert named_in(answer(result)[0], result) == ("validators-1", *tied)
+    assert best_of(result) == (AdviceKind.BY_TRUST, ("validators-1", *tied))
+    assert advice_for_run(result).for_shared_control.eliminated == (
+        (Criterion.WAIT, ("validators-7",)),
+    )
+    assert named_in(opening_summary(result)[0], result) == ("validators-1", *tied)

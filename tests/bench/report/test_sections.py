@@ -16,7 +16,7 @@ def result(tmp_path: Path) -> RunResult:
     return analyse_run(make_run(tmp_path))
 
 
-def test_a_run_without_a_calibration_says_so(result: RunResult) -> None:
+def test_report_states_when_the_generator_was_not_calibrated(result: RunResult) -> None:
     assert "not calibrated" in calibration_sentence(result)
     told = {"requests_per_cpu_s": 10_000.0, "floor_ms_p50": 0.1, "floor_ms_p99": 0.3}
     known = {**result.manifest, "calibration": told}

@@ -16,15 +16,20 @@ import tomlkit
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.cli import configure
-from chandlery.bench.errors import BenchError, Exit
-from chandlery.bench.report.answer import verdict
-from chandlery.bench.report.difference import conditions, differences
-from chandlery.bench.report.figures import figures_of
-from chandlery.bench.report.gate import conditions_of, exit_code_of
+from chandlery.bench.errors import BenchError, ExitCode
+from chandlery.bench.report.answer import audit_summary
+from chandlery.bench.report.difference import manifest_differences, metric_differences
+from chandlery.bench.report.figures import run_as_json
+from chandlery.bench.report.gate import evaluate_gate, gate_exit_code
 from chandlery.bench.report.headline import trial_line
 from chandlery.bench.report.markdown import escape_markdown
-from chandlery.bench.report.page import page_of, publish, summary_lines, write_page
-from chandlery.bench.results.folder import MANIFEST, RunFolder, write_json
+from chandlery.bench.report.page import (
+    markdown_report,
+    publish,
+    summary_lines,
+    write_html_report,
+)
+from chandlery.bench.results.folder import MANIFEST_FILE, RunFolder, write_json
 from chandlery.bench.results.samples import (
     Audit,
     LineWriter,
@@ -90,7 +95,7 @@ def stored_run(
     made_run.add_target(
         run, made_run.descriptor("central", "single", ["server"]), 10, 6
     )
-    trial = run.trial("single", 1)
+    trial = run.trial_folder("single", 1)
     records = [
         replace(
             record,
@@ -113,11 +118,11 @@ def stored_run(
     if workload.audited:
         written = [r for r in records if r.operation in workload.audited]
         keys = read_back([r.reference for r in written if r.outcome == "ok"])
-        write_json(trial / "audit.json", audit_json(Audit.of_keys(keys)))
+        write_json(trial / "audit.json", audit_json(Audit.from_keys(keys)))
     scenario = asdict(parse_scenario(text, "made.toml"))
     del scenario["source"]
     manifest = made_run.manifest_of(run, ["single"], text) | {"scenario": scenario}
-    write_json(run.path / MANIFEST, manifest)
+    write_json(run.path / MANIFEST_FILE, manifest)
     return run
 
 
@@ -131,12 +136,12 @@ def main(words: list[str]) -> int:
 
 def outputs_of(result: RunResult) -> dict[str, str]:
     """Return the text that a reader sees in each format."""
-    page = write_page(result, result.folder / "report.html").read_text()
+    page = write_html_report(result, result.folder / "report.html").read_text()
     hidden = r"<(script|style|pre)\b.*?</\1>|<[^>]*>"
-    gate = conditions_of(result, result)
+    gate = evaluate_gate(result, result)
     return {
         "html": re.sub(hidden, " ", page, flags=re.DOTALL),
-        "markdown": page_of(result),
+        "markdown": markdown_report(result),
         "terminal": " ".join(summary_lines(result)),
         "progress": trial_line(result.targets[0].trials[0]),
         "gate": " ".join(f"{one.name}: {one.detail}" for one in gate),
@@ -162,14 +167,16 @@ def test_every_output_uses_the_workloads_words_and_none_of_the_shops(
         assert SHOP_WORDS.findall(text) == [], name
         assert workload.plural in text, name
         assert ("not audited" in text) is (not workload.audited), name
-    outputs["diff"] = " ".join(one.sentence for one in differences(result, result))
+    outputs["diff"] = " ".join(
+        one.sentence for one in metric_differences(result, result)
+    )
     for name in ("html", "markdown", "terminal", "diff"):
         assert all(operation in outputs[name] for operation in workload.names), name
 
 
 @pytest.mark.parametrize("kind", ["write", "read"])
 def test_several_counted_operations_are_pooled(tmp_path: Path, kind: str) -> None:
-    figures = figures_of(analyse_run(stored_run(tmp_path, profile(kind, "a", "b"))))
+    figures = run_as_json(analyse_run(stored_run(tmp_path, profile(kind, "a", "b"))))
     (target,) = figures["targets"]
     medians = {
         name: one["median"] for name, one in target["medians"]["declared"].items()
@@ -195,12 +202,12 @@ def test_the_audit_finds_wrong_writes_by_their_keys(
 ) -> None:
     run = stored_run(tmp_path, profile("write", "mint", "burn"), read_back)
     result = analyse_run(run)
-    counts = figures_of(result)["targets"][0]["trials"][0]["orders"]
+    counts = run_as_json(result)["targets"][0]["trials"][0]["orders"]
     wrong = {name: counts[name] for name in ("lost", "duplicated", "unexpected")}
     assert wrong == dict.fromkeys(wrong, 0) | {kind: 2}
     assert counts["altered"] is None
-    assert words in verdict(result)
-    assert exit_code_of(conditions_of(result, None)) is Exit.CHECK_FAILED
+    assert words in audit_summary(result)
+    assert gate_exit_code(evaluate_gate(result, None)) is ExitCode.CHECK_FAILED
 
 
 def test_a_run_without_a_read_back_reports_no_number_of_losses(tmp_path: Path) -> None:
@@ -209,7 +216,7 @@ def test_a_run_without_a_read_back_reports_no_number_of_losses(tmp_path: Path) -
         assert not re.search(
             r"was lost|\b0 of \S+ transfers lost|\bpass(ed)?\b(?! --)", text
         ), name
-    figures = figures_of(result)
+    figures = run_as_json(result)
     (target,) = figures["targets"]
     assert figures["audited"] is False
     assert target["outages"][0]["orders_lost"] is None
@@ -220,11 +227,11 @@ def test_a_run_without_a_read_back_reports_no_number_of_losses(tmp_path: Path) -
 
 def test_the_gate_passes_unaudited_writes_only_on_request(tmp_path: Path) -> None:
     path = str(stored_run(tmp_path, UNAUDITED).path)
-    assert main(["gate", path]) == Exit.INVALID_MEASUREMENT
-    assert main(["gate", path, "--allow-unaudited"]) == Exit.OK
+    assert main(["gate", path]) == ExitCode.INVALID_MEASUREMENT
+    assert main(["gate", path, "--allow-unaudited"]) == ExitCode.OK
     assert (
         main(["gate", str(stored_run(tmp_path, profile("read", "a", "b")).path)])
-        == Exit.OK
+        == ExitCode.OK
     )
 
 
@@ -232,17 +239,17 @@ def test_a_write_that_is_excluded_from_the_audit_is_named(tmp_path: Path) -> Non
     workload = replace(profile("write", "mint", "ping"), audited=("mint",))
     result = analyse_run(stored_run(tmp_path, workload))
     assert result.passes
-    assert "ping were not audited" in verdict(result)
-    assert "not audited: ping" in [one.detail for one in conditions_of(result, None)]
+    assert "ping were not audited" in audit_summary(result)
+    assert "not audited: ping" in [one.detail for one in evaluate_gate(result, None)]
 
 
 def test_a_missing_read_back_of_an_audited_workload_fails(tmp_path: Path) -> None:
     run = stored_run(tmp_path, TOKENS)
-    (run.trial("single", 1) / "audit.json").unlink()
+    (run.trial_folder("single", 1) / "audit.json").unlink()
     result = analyse_run(run)
     assert not result.passes
-    assert "not audited" in verdict(result)
-    assert "lost" not in verdict(result)
+    assert "not audited" in audit_summary(result)
+    assert "lost" not in audit_summary(result)
 
 
 def test_names_with_markup_stay_text_in_every_format(tmp_path: Path) -> None:
@@ -254,7 +261,7 @@ def test_names_with_markup_stay_text_in_every_format(tmp_path: Path) -> None:
         plural=f"{markup}s\x1b",
     )
     result = analyse_run(stored_run(tmp_path, workload))
-    page = write_page(result, tmp_path / "report.html").read_text()
+    page = write_html_report(result, tmp_path / "report.html").read_text()
     assert "<img" not in page
     assert escape(markup) in page
     markdown = publish(result, tmp_path / "page").read_text()
@@ -282,30 +289,30 @@ def test_commands_on_a_stored_run_do_not_execute_its_workload(
     file.write_text(f"open({str(marker)!r}, 'w').close()\n")
     run = stored_run(tmp_path, replace(TOKENS, file=str(file))).path
     (run / "workload.py").write_text(file.read_text())
-    assert main(["report", str(run), "--json"]) == Exit.OK
+    assert main(["report", str(run), "--json"]) == ExitCode.OK
     assert json.loads(capsys.readouterr().out)["workload"]["counted"] == ["transfer"]
-    assert main(["publish", str(run), "--to", str(tmp_path / "page")]) == Exit.OK
-    assert main(["diff", str(run), str(tmp_path / "page")]) == Exit.OK
-    assert main(["gate", str(run)]) == Exit.OK
+    assert main(["publish", str(run), "--to", str(tmp_path / "page")]) == ExitCode.OK
+    assert main(["diff", str(run), str(tmp_path / "page")]) == ExitCode.OK
+    assert main(["gate", str(run)]) == ExitCode.OK
     assert not marker.exists()
 
 
 def test_runs_can_be_compared_after_the_workloads_code_changed(tmp_path: Path) -> None:
     edited = replace(TOKENS, digests=(SourceDigest("workload.py", "b" * 64),))
     before, after = (analyse_run(stored_run(tmp_path, one)) for one in (TOKENS, edited))
-    (line,) = conditions(before.manifest, after.manifest)
+    (line,) = manifest_differences(before.manifest, after.manifest)
     assert line.startswith("workload file workload.py")
     assert any(
-        "transfer latency p50" in one.name for one in conditions_of(after, before)
+        "transfer latency p50" in one.name for one in evaluate_gate(after, before)
     )
 
 
 def test_runs_of_different_workloads_are_not_compared(tmp_path: Path) -> None:
     tokens = analyse_run(stored_run(tmp_path, TOKENS))
     shop = analyse_run(made_run.make_run(tmp_path))
-    assert differences(shop, tokens) == differences(tokens, shop) == []
-    assert "workload name: candle shop and tokens" in conditions(
+    assert metric_differences(shop, tokens) == metric_differences(tokens, shop) == []
+    assert "workload name: candle shop and tokens" in manifest_differences(
         shop.manifest, tokens.manifest
     )
     with pytest.raises(BenchError, match="different workloads"):
-        conditions_of(tokens, shop)
+        evaluate_gate(tokens, shop)

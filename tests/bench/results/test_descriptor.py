@@ -9,9 +9,9 @@ import pytest
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.descriptor import (
+    describe_target,
     load_descriptor,
     parse_descriptor,
-    plain_name_of,
 )
 from tests.common.wording import mentions
 
@@ -44,7 +44,7 @@ def changed(**changes: Any) -> dict[str, Any]:
     return data
 
 
-def test_a_descriptor_survives_its_way_to_the_store_and_back() -> None:
+def test_descriptor_round_trips_through_its_json_form() -> None:
     descriptor = parse_descriptor(CHAIN)
     stored = json.loads(json.dumps(descriptor.as_json()))
     assert parse_descriptor(stored) == descriptor
@@ -78,22 +78,22 @@ def test_a_central_descriptor_needs_no_chain() -> None:
         ),
     ],
 )
-def test_what_is_wrong_is_named(data: object, words: str) -> None:
+def test_invalid_descriptor_error_names_the_problem(data: object, words: str) -> None:
     with pytest.raises(BenchError, match=words):
         parse_descriptor(data)
 
 
-def test_a_missing_file_says_who_should_have_written_it(tmp_path: Path) -> None:
+def test_missing_descriptor_error_says_the_supervisor_writes_it(tmp_path: Path) -> None:
     with pytest.raises(BenchError, match="supervisor writes it"):
         load_descriptor(tmp_path / "descriptor.json")
 
 
-def test_the_component_to_hit_follows_the_order_of_roles() -> None:
+def test_component_is_selected_in_order_of_role_preference() -> None:
     descriptor = parse_descriptor(CHAIN)
-    found = descriptor.component_with(("database", "validator"))
+    found = descriptor.find_component_by_role(("database", "validator"))
     assert found is not None
     assert found.name == "node1"
-    assert descriptor.component_with(("balancer",)) is None
+    assert descriptor.find_component_by_role(("balancer",)) is None
 
 
 @pytest.mark.parametrize(
@@ -107,12 +107,12 @@ def test_the_component_to_hit_follows_the_order_of_roles() -> None:
         ("my-shop-detect-5s", ("my-shop-detect-5s",)),
     ],
 )
-def test_a_target_in_words_tells_how_it_differs(
+def test_target_description_mentions_its_distinguishing_options(
     name: str, words: tuple[str, ...]
 ) -> None:
     rung = name.split("-")[0]
     described = CHAIN if rung == "validators" else {"world": "central", "rung": rung}
-    plain = plain_name_of(described, name)
+    plain = describe_target(described, name)
     assert mentions(plain, *words)
     for difference in ("py-evm", "TLS", "detection"):
         assert (difference in plain) == (difference in " ".join(words))

@@ -10,8 +10,12 @@ from hypothesis import strategies as st
 from chandlery.bench.errors import BenchError, StorageError
 from chandlery.bench.results import samples
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
-from chandlery.bench.results.history import History, chosen, read_history
-from chandlery.bench.results.machine import fsync_probe, machine_facts, package_versions
+from chandlery.bench.results.history import History, filter_records, read_history
+from chandlery.bench.results.machine import (
+    machine_facts,
+    measure_fsync_latency,
+    package_versions,
+)
 from chandlery.bench.results.samples import (
     Attempt,
     LineWriter,
@@ -36,14 +40,14 @@ def test_a_folder_that_cannot_be_made_is_an_error_with_advice(tmp_path: Path) ->
     assert caught.value.exit_code == 4
 
 
-def test_copies_that_people_make_are_no_trials(tmp_path: Path) -> None:
+def test_manual_copies_of_trial_folders_are_ignored(tmp_path: Path) -> None:
     run = RunFolder.create(tmp_path, "quick")
     for name in ("trial-2", "trial-10", "trial-2 (copy)", "trial-2.bak", "trial-"):
         (run.target("single") / name).mkdir()
-    assert [number for number, _ in run.numbered("single", "trial")] == [2, 10]
+    assert [number for number, _ in run.numbered_folders("single", "trial")] == [2, 10]
 
 
-def test_json_appears_whole_or_not_at_all(tmp_path: Path) -> None:
+def test_json_file_is_written_atomically(tmp_path: Path) -> None:
     path = tmp_path / "a.json"
     write_json(path, {"b": 1, "a": [2]})
     assert read_json(path) == {"b": 1, "a": [2]}
@@ -57,7 +61,9 @@ def test_json_appears_whole_or_not_at_all(tmp_path: Path) -> None:
         read_json(tmp_path / "absent.json")
 
 
-def test_the_manifest_tells_the_machine_and_names_nobody(tmp_path: Path) -> None:
+def test_machine_facts_describe_hardware_without_identifying_the_user(
+    tmp_path: Path,
+) -> None:
     facts = machine_facts(tmp_path)
     assert facts["cores"] >= 1
     assert facts["memory_bytes"] > 10**8
@@ -76,8 +82,8 @@ def test_the_manifest_tells_the_machine_and_names_nobody(tmp_path: Path) -> None
     assert "aiohttp" in package_versions()
 
 
-def test_the_fsync_probe_measures_and_leaves_nothing(tmp_path: Path) -> None:
-    probe = fsync_probe(tmp_path)
+def test_fsync_probe_measures_latency_and_leaves_no_file(tmp_path: Path) -> None:
+    probe = measure_fsync_latency(tmp_path)
     assert 0 < probe["median"] <= probe["worst"]
     assert list(tmp_path.iterdir()) == []
 
@@ -109,13 +115,13 @@ def write(path: Path, count: int) -> list[Record]:
     return records
 
 
-def test_records_come_back_as_they_went_in(tmp_path: Path) -> None:
+def test_records_round_trip_through_the_history_file(tmp_path: Path) -> None:
     path = tmp_path / "history.jsonl"
     assert write(path, 5) == read_history(path)
     assert (RECORD.latency_ns, RECORD.service_ns, RECORD.lag_ns) == (80, 78, 2)
 
 
-def test_a_torn_last_line_is_passed_over(tmp_path: Path) -> None:
+def test_truncated_last_line_is_skipped(tmp_path: Path) -> None:
     path = tmp_path / "history.jsonl"
     records = write(path, 3)
     whole = path.read_bytes()
@@ -124,7 +130,7 @@ def test_a_torn_last_line_is_passed_over(tmp_path: Path) -> None:
         assert read_history(path) == records[:2]
 
 
-def test_damage_in_the_middle_is_named(tmp_path: Path) -> None:
+def test_corrupt_middle_line_is_reported_with_its_number(tmp_path: Path) -> None:
     path = tmp_path / "history.jsonl"
     write(path, 3)
     lines = path.read_bytes().splitlines(keepends=True)
@@ -144,12 +150,12 @@ def test_a_large_file_is_compressed_and_reads_the_same(
     assert read_history(path) == records
 
 
-def test_an_absent_file_holds_nothing(tmp_path: Path) -> None:
+def test_missing_sample_file_reads_as_empty(tmp_path: Path) -> None:
     assert read_lines(tmp_path / "absent.jsonl") == []
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full here")
-def test_a_full_disk_is_named_with_its_file() -> None:
+def test_full_disk_error_names_the_file() -> None:
     writer = LineWriter(Path("/dev/full"))
     writer.record(RECORD)
     with pytest.raises(StorageError, match="/dev/full: No space left on device"):
@@ -191,11 +197,11 @@ RECORDS = st.builds(
 @settings(max_examples=30, deadline=None)
 @given(st.lists(RECORDS, max_size=6))
 @pytest.mark.slow
-def test_every_record_comes_back_as_it_was(records: list[Record]) -> None:
+def test_columnar_history_returns_every_record_unchanged(records: list[Record]) -> None:
     history = History.of(iter(records))
     assert [*map(encode_record, history)] == [*map(encode_record, records)]
     assert [r.latency_ns for r in history] == [r.latency_ns for r in records]
-    assert [r.is_cut_short for r in history] == [r.is_cut_short for r in records]
+    assert [r.is_interrupted for r in history] == [r.is_interrupted for r in records]
 
 
 def record(number: int) -> Record:
@@ -206,18 +212,20 @@ def record(number: int) -> Record:
     return Record(number, 0, 7, "browse", text, 1, *moments, outcome, None, 3, attempts)
 
 
-def test_a_choice_of_many_is_that_of_a_few(tmp_path: Path, monkeypatch) -> None:  # type: ignore[no-untyped-def]
+def test_filtering_columnar_history_matches_filtering_a_list(
+    tmp_path: Path, monkeypatch
+) -> None:  # type: ignore[no-untyped-def]
     writer = LineWriter(tmp_path / "history.jsonl")
     for number in range(50):
         writer.record(record(number))
     writer.close()
     few = read_history(tmp_path / "history.jsonl")
-    monkeypatch.setattr("chandlery.bench.results.history.KEPT_MAX", 10)
+    monkeypatch.setattr("chandlery.bench.results.history.RECORD_OBJECTS_MAX", 10)
     many = read_history(tmp_path / "history.jsonl")
     assert (type(few), type(many)) == (list, History)
     for records in (few, many):
-        served = chosen(records, lambda r: r.outcome == "ok")
-        late = chosen(served, lambda r: r.intended_ns > 40_000)
+        served = filter_records(records, lambda r: r.outcome == "ok")
+        late = filter_records(served, lambda r: r.intended_ns > 40_000)
         assert [r.session for r in late] == [41, 43, 44, 46, 47, 49]
         assert [r.session for r in late[1:3]] == [43, 44]
         assert len(records) == 50

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.errors import BenchError, Exit
-from chandlery.bench.results.folder import MANIFEST, read_json, write_json
+from chandlery.bench.errors import BenchError, ExitCode
+from chandlery.bench.results.folder import MANIFEST_FILE, read_json, write_json
 from chandlery.bench.results.records import Manifest, TrialRecord, parse_timeouts
-from chandlery.bench.workload.scenario import DECLARED
+from chandlery.bench.workload.scenario import DEFAULT_LOAD
 from tests.bench.made_run import make_run
 
 EARLIEST = {
@@ -23,12 +23,12 @@ EARLIEST = {
 
 def test_keys_that_earlier_releases_did_not_store_get_their_defaults() -> None:
     manifest = Manifest.of(EARLIEST)
-    assert manifest.text_of("single") == "single"
+    assert manifest.requested_text("single") == "single"
     assert manifest.external_targets == []
     assert not manifest.allowance.method
     assert manifest.remote_generators is None
     trial = TrialRecord.of({"seed": 1, "load": {"sessions": 3, "dropped": 1}})
-    assert (trial.load_name, trial.repetition) == (DECLARED.name, 1)
+    assert (trial.load_name, trial.repetition) == (DEFAULT_LOAD.name, 1)
     assert [load.dropped_share for load in trial.loads] == [0.25]
 
 
@@ -44,15 +44,15 @@ def test_detection_timeouts_are_parsed_into_seconds() -> None:
 def test_stored_timeouts_take_precedence_over_text() -> None:
     stored = parse_timeouts("lease 30 s")
     trial = TrialRecord.of({"timeouts": [*map(asdict, stored)], "detection": "x 1 s"})
-    assert trial.timeouts_or("lease 20 s") == stored
-    assert TrialRecord().timeouts_or("lease 20 s")[0].seconds == 20
+    assert trial.detection_timeouts("lease 20 s") == stored
+    assert TrialRecord().detection_timeouts("lease 20 s")[0].seconds == 20
 
 
 def test_a_damaged_manifest_is_refused_with_its_path(tmp_path: Path) -> None:
     run = make_run(tmp_path)
-    path = run.path / MANIFEST
+    path = run.path / MANIFEST_FILE
     write_json(path, read_json(path) | {"seed": "many"})
     with pytest.raises(BenchError, match="is not a run's manifest") as raised:
         analyse_run(run)
     assert str(path) in str(raised.value)
-    assert raised.value.exit_code is Exit.STORAGE
+    assert raised.value.exit_code is ExitCode.STORAGE

@@ -11,13 +11,18 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.teaching.story.chapters import Book, Chapter, Choice, Trial
-from chandlery.bench.teaching.story.server import serving
-from chandlery.bench.teaching.story.story import telling
+from chandlery.bench.teaching.story.chapters import (
+    Book,
+    Chapter,
+    ChapterExperiment,
+    FinalChoice,
+)
+from chandlery.bench.teaching.story.server import serve_story_page
+from chandlery.bench.teaching.story.story import running_story
 from tests.browser import Chromium, Guest
 from tests.common.wording import mentions
 
-TRIAL = Trial(
+TRIAL = ChapterExperiment(
     "Kill the server", "server", ("It goes on", "The shop shuts"), 1, "It was alone."
 )
 SHOP = Chapter(
@@ -27,7 +32,7 @@ SHOP = Chapter(
 )
 CLOSER = Chapter("closer", "A closer look", ("The same shop.",), beside=True)
 LAST = Chapter("last", "Another server", ("A shop.",), ("synthetic",))
-CHOICE = Choice("This one", "Then take it.")
+CHOICE = FinalChoice("This one", "Then take it.")
 BOOK = Book((SHOP, CLOSER, LAST), "Which would you take?", (CHOICE,))
 
 
@@ -81,12 +86,12 @@ def kill_and_guess(page: Guest) -> None:
 
 
 @pytest.mark.needs("chromium")
-async def test_a_guess_is_judged_by_what_happened(tmp_path: Path) -> None:
+async def test_audience_guess_is_judged_by_the_actual_outcome(tmp_path: Path) -> None:
     chromium = Chromium(tmp_path)
     try:
         async with (
-            telling(BOOK, tmp_path / "runs", lambda _: None) as story,
-            serving(story, 0) as (_, address),
+            running_story(BOOK, tmp_path / "runs", lambda _: None) as story,
+            serve_story_page(story, 0) as (_, address),
         ):
             await asyncio.to_thread(kill_and_guess, Guest(chromium, address))
     finally:

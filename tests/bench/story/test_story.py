@@ -14,12 +14,21 @@ from typing import Any
 import aiohttp
 import pytest
 
-from chandlery.bench.teaching.story.chapters import Book, Chapter, Trial, load_book
+from chandlery.bench.teaching.story.chapters import (
+    Book,
+    Chapter,
+    ChapterExperiment,
+    load_book,
+)
 from chandlery.bench.teaching.story.classroom import serving_classroom
-from chandlery.bench.teaching.story.recording import recording
-from chandlery.bench.teaching.story.server import page_files, serving
-from chandlery.bench.teaching.story.shops import NEW, told_of_orders, told_of_two
-from chandlery.bench.teaching.story.story import Story, telling
+from chandlery.bench.teaching.story.recording import record_story
+from chandlery.bench.teaching.story.server import page_files, serve_story_page
+from chandlery.bench.teaching.story.shops import (
+    NEW_SHOP_MESSAGE,
+    describe_double_spend,
+    describe_order_survival,
+)
+from chandlery.bench.teaching.story.story import Story, running_story
 from tests.browser import Chromium, Guest, other_processes
 from tests.common.wording import figures_in, mentions
 
@@ -34,7 +43,7 @@ PATIENCE_S = 60.0
 @pytest.fixture(autouse=True)
 def patient_observers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the timeout, because the view is stale if the supervisor responds late."""
-    monkeypatch.setattr("chandlery.bench.live.picture.ASK_TIMEOUT_S", PATIENCE_S / 2)
+    monkeypatch.setattr("chandlery.bench.live.picture.QUERY_TIMEOUT_S", PATIENCE_S / 2)
 
 
 async def until(story: Story, wanted: Any) -> dict[str, Any]:
@@ -50,12 +59,12 @@ def sells(state: dict[str, Any]) -> bool:
     return bool(state.get("shops")) and state["shops"][0]["sold"] > 0
 
 
-async def test_the_next_shop_is_started_while_people_read(tmp_path: Path) -> None:
+async def test_next_chapters_shop_starts_in_the_background(tmp_path: Path) -> None:
     before = other_processes()
-    async with telling(BOOK, tmp_path, lambda _: None) as story:
+    async with running_story(BOOK, tmp_path, lambda _: None) as story:
         state = await until(story, lambda s: sells(s) and s["is_next_ready"])
         assert state["at"] == 0
-        await story.go(1)
+        await story.go_to_chapter(1)
         assert (await until(story, sells))["at"] == 1
     assert other_processes() <= before
 
@@ -63,7 +72,8 @@ async def test_the_next_shop_is_started_while_people_read(tmp_path: Path) -> Non
 async def test_a_killed_server_stays_dead_until_it_is_started(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # The crash counts from when `act` returns, and nothing may be sold after that.
+    # The crash counts from when `apply_action` returns, and nothing may be sold after
+    # that.
     monkeypatch.setattr("chandlery.bench.live.picture.REFUSED_WITHIN_S", PATIENCE_S)
 
     def part(state: dict[str, Any]) -> str:
@@ -73,32 +83,34 @@ async def test_a_killed_server_stays_dead_until_it_is_started(
             if part["id"] == "server"
         )
 
-    async with telling(BOOK, tmp_path, lambda _: None) as story:
+    async with running_story(BOOK, tmp_path, lambda _: None) as story:
         await until(story, sells)
-        await story.act(0, "server", "kill")
+        await story.apply_action(0, "server", "kill")
         told = await until(story, lambda s: s["shops"][0]["fate"] == "shut")
         assert part(told) == "down"
         assert mentions(told["shops"][0]["said"], "can buy")
         sold = told["shops"][0]["sold"]
-        await story.act(0, "server", "restart")
+        await story.apply_action(0, "server", "restart")
         # The server may sell before the supervisor sees that it is ready.
         told = await until(
             story, lambda s: s["shops"][0]["counted"] and part(s) == "up"
         )
-        assert told["shops"][0]["counted"] == told_of_orders(sold, 0, "the crash")
+        assert told["shops"][0]["counted"] == describe_order_survival(
+            sold, 0, "the crash"
+        )
         assert told["shops"][0]["outcome"] == "repaired"
-        await story.act(0, "server", "kill")
+        await story.apply_action(0, "server", "kill")
         shop = story.state["shops"][0]
         assert (shop["event"], shop["outcome"], shop["counted"]) == (2, "", "")
 
 
-async def test_a_part_that_somebody_else_kills_is_told_without_waiting_for_the_clock(
+async def test_externally_killed_component_is_published_before_next_refresh(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with telling(Book(BOOK.chapter[:1], "?", ()), tmp_path, print) as story:
+    async with running_story(Book(BOOK.chapter[:1], "?", ()), tmp_path, print) as story:
         await until(story, sells)
         monkeypatch.setattr(
-            "chandlery.bench.teaching.story.story.EVERY_S", 10 * PATIENCE_S
+            "chandlery.bench.teaching.story.story.REFRESH_INTERVAL_S", 10 * PATIENCE_S
         )
         await story.next_state()
         [shop] = story._running[0].shops
@@ -109,26 +121,26 @@ async def test_a_part_that_somebody_else_kills_is_told_without_waiting_for_the_c
         assert [part["state"] for part in parts if part["id"] == "server"] == ["down"]
 
 
-def test_orders_are_counted_in_one_sentence() -> None:
-    assert mentions(told_of_orders(93, 0, "the crash"), "all 93", "the crash")
+def test_order_survival_sentence_counts_kept_and_missing_orders() -> None:
+    assert mentions(describe_order_survival(93, 0, "the crash"), "all 93", "the crash")
     assert mentions(
-        told_of_orders(93, 1, "the crash"), "1 of 93", "the crash", "missing"
+        describe_order_survival(93, 1, "the crash"), "1 of 93", "the crash", "missing"
     )
-    assert "missing" not in told_of_orders(93, 0, "the crash")
+    assert "missing" not in describe_order_survival(93, 0, "the crash")
 
 
-def test_of_two_orders_the_one_that_counts_is_told_first() -> None:
-    told = told_of_two({"node1": 0, "node3": 4}, 4)
+def test_double_spend_sentence_names_the_finalized_order_first() -> None:
+    told = describe_double_spend({"node1": 0, "node3": 4}, 4)
     assert re.search(r"Node 3.* all 4.* Node 1.* none", told)
 
 
-async def test_a_recording_is_one_page_that_holds_what_was_shown(
+async def test_recording_is_a_standalone_page_with_the_shown_states(
     tmp_path: Path,
 ) -> None:
     file = tmp_path / "story.html"
     async with (
-        telling(BOOK, tmp_path, lambda _: None) as story,
-        recording(story, file, page_files()),
+        running_story(BOOK, tmp_path, lambda _: None) as story,
+        record_story(story, file, page_files()),
     ):
         await until(story, sells)
     text = file.read_text()
@@ -144,24 +156,26 @@ async def test_a_recording_is_one_page_that_holds_what_was_shown(
 async def test_the_story_ends_when_its_page_was_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("chandlery.bench.teaching.story.server.GONE_S", 0.1)
+    monkeypatch.setattr("chandlery.bench.teaching.story.server.ABANDONED_AFTER_S", 0.1)
     async with (
-        telling(BOOK, tmp_path, lambda _: None) as story,
-        serving(story, 0) as (server, address),
+        running_story(BOOK, tmp_path, lambda _: None) as story,
+        serve_story_page(story, 0) as (server, address),
         aiohttp.ClientSession() as page,
     ):
         async with page.get(f"{address}events") as events:
             assert (await events.content.readline()).startswith(b"data: {")
-            left = asyncio.create_task(server.until_left())
+            left = asyncio.create_task(server.wait_until_abandoned())
             assert (await page.get(address)).status == 200
             assert not left.done()
         await asyncio.wait_for(left, PATIENCE_S)
 
 
-async def test_bad_wishes_are_refused_in_words(tmp_path: Path) -> None:
+async def test_invalid_actions_are_rejected_with_an_error_message(
+    tmp_path: Path,
+) -> None:
     async with (
-        telling(BOOK, tmp_path, lambda _: None) as story,
-        serving(story, 0) as (_, address),
+        running_story(BOOK, tmp_path, lambda _: None) as story,
+        serve_story_page(story, 0) as (_, address),
         aiohttp.ClientSession() as page,
     ):
         await until(story, sells)
@@ -183,22 +197,22 @@ async def test_bad_wishes_are_refused_in_words(tmp_path: Path) -> None:
         assert answer.status == 403
 
 
-async def test_orders_come_along_from_a_shop_that_was_killed(tmp_path: Path) -> None:
+async def test_orders_are_migrated_from_a_shop_that_was_killed(tmp_path: Path) -> None:
     chapters = (Chapter(t, t, (), (t,), kept="Copied.") for t in ("single", "database"))
     book = Book(tuple(chapters), "", ())
-    async with telling(book, tmp_path, lambda _: None) as story:
+    async with running_story(book, tmp_path, lambda _: None) as story:
         first = await until(story, sells)
-        assert first["kept"] == NEW
-        await story.act(0, "server", "kill")
+        assert first["kept"] == NEW_SHOP_MESSAGE
+        await story.apply_action(0, "server", "kill")
         sold = (await story.next_state())["shops"][0]["sold"]
-        await story.go(1)
+        await story.go_to_chapter(1)
         second = await until(story, lambda state: state["at"] == 1 and sells(state))
     assert second["kept"].endswith("Copied.")
     [came] = figures_in(second["kept"])
     assert came >= sold
 
 
-async def test_a_chapter_beside_the_way_is_told_in_the_shop_before_it(
+async def test_optional_chapter_reuses_the_previous_chapters_shop(
     tmp_path: Path,
 ) -> None:
     def fate(wanted: str) -> Any:
@@ -208,18 +222,18 @@ async def test_a_chapter_beside_the_way_is_told_in_the_shop_before_it(
         links = state["shops"][0]["picture"]["links"]
         return any(link["per_s"] for link in links if link["from"] == "node1")
 
-    cut = Trial("Cut it off", "node4", (), 0, "", action="cut")
+    cut = ChapterExperiment("Cut it off", "node4", (), 0, "", action="cut")
     chapters = (
         Chapter("chain", "A chain", (), ("validators-4",)),
         Chapter("cut", "The line is cut", (), beside=True, trial=(cut,)),
     )
-    async with telling(Book(chapters, "", ()), tmp_path, lambda _: None) as story:
+    async with running_story(Book(chapters, "", ()), tmp_path, lambda _: None) as story:
         await until(story, sells)
-        await story.go(1)
+        await story.go_to_chapter(1)
         shown = await until(story, lambda state: state["at"] == 1)
         assert sells(shown), "its shoppers are still there"
 
-        await story.act(0, "node4", "cut")
+        await story.apply_action(0, "node4", "cut")
         told = await until(story, fate("open"))
         links = told["shops"][0]["picture"]["links"]
         cut_links = {frozenset((one["from"], one["to"])) for one in links if one["cut"]}
@@ -228,23 +242,23 @@ async def test_a_chapter_beside_the_way_is_told_in_the_shop_before_it(
         # second, in which a stalled node sends nothing.
         await until(story, node1_sends)
 
-        await story.act(0, "node3", "cut")
+        await story.apply_action(0, "node3", "cut")
         await until(story, fate("shut"))
-        await story.act(0, "node3", "join")
-        await story.act(0, "node4", "join")
+        await story.apply_action(0, "node3", "join")
+        await story.apply_action(0, "node4", "join")
         counted = (await until(story, lambda s: s["shops"][0]["counted"]))["shops"][0]
         assert mentions(counted["counted"], "all", "orders")
         assert "missing" not in counted["counted"]
 
-        await story.act(0, "node1", "double")
+        await story.apply_action(0, "node1", "double")
         told = await until(story, lambda s: s["shops"][0]["outcome"] == "one-order")
         assert told["shops"][0]["counted"] in {
-            told_of_two({"node1": 4, "node3": 0}, 4),
-            told_of_two({"node1": 0, "node3": 4}, 4),
+            describe_double_spend({"node1": 4, "node3": 0}, 4),
+            describe_double_spend({"node1": 0, "node3": 4}, 4),
         }
 
 
-@pytest.mark.parametrize("failing", ["way_of", "Shoppers.read", "Shop._count"])
+@pytest.mark.parametrize("failing", ["way_of", "Shoppers.read", "Shop._audit_orders"])
 async def test_a_failed_task_is_logged_and_shown_and_the_story_continues(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -257,31 +271,33 @@ async def test_a_failed_task_is_logged_and_shown_and_the_story_continues(
     async def fail_later(*_: object) -> None:
         fail()
 
-    async with telling(Book(BOOK.chapter[:1], "?", ()), tmp_path, print) as story:
+    async with running_story(Book(BOOK.chapter[:1], "?", ()), tmp_path, print) as story:
         await until(story, sells)
         with monkeypatch.context() as patch:
-            is_task = failing == "Shop._count"
+            is_task = failing == "Shop._audit_orders"
             name = f"chandlery.bench.teaching.story.shops.{failing}"
             patch.setattr(name, fail_later if is_task else fail)
             if is_task:
-                await story.act(0, "server", "pause")
-                await story.act(0, "server", "resume")
+                await story.apply_action(0, "server", "pause")
+                await story.apply_action(0, "server", "resume")
             failed = await until(story, lambda state: "half a line" in state["failure"])
         sold = failed["shops"][0]["sold"]
         await until(story, lambda state: state["shops"][0]["sold"] > sold)
     assert caplog.text.count("ValueError: half a line") == 1
 
 
-async def test_the_liar_is_caught_once_it_is_made_to_lie(tmp_path: Path) -> None:
+async def test_byzantine_validator_is_detected_after_it_equivocates(
+    tmp_path: Path,
+) -> None:
     def states(state: dict[str, Any]) -> list[str]:
         return [part["state"] for part in state["shops"][0]["picture"]["parts"]]
 
     [chapter] = [one for one in load_book().chapter if not one.targets and one.next]
     [trial] = chapter.trial
-    async with telling(Book((chapter,), "?", ()), tmp_path, print) as story:
+    async with running_story(Book((chapter,), "?", ()), tmp_path, print) as story:
         before = await until(story, lambda state: state.get("shops"))
         assert (states(before), before["shops"][0]["outcome"]) == (["up"] * 4, "")
-        await story.act(0, trial.part, trial.action)
+        await story.apply_action(0, trial.part, trial.action)
         after = await until(story, lambda state: state["shops"][0]["outcome"])
     assert after["shops"][0]["outcome"] == trial.expect
     assert states(after).count("lies") == 1
@@ -312,12 +328,12 @@ async def test_pupils_buy_in_each_chapter_and_can_do_nothing_else(
     chromium = Chromium(tmp_path)
     try:
         async with (
-            telling(book, tmp_path, lambda _: None) as story,
-            serving_classroom(story.open_shops, "127.0.0.1", 0) as url,
+            running_story(book, tmp_path, lambda _: None) as story,
+            serving_classroom(story.open_shop_urls, "127.0.0.1", 0) as url,
             aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=False)) as http,
         ):
             for number, name in enumerate(("pupil", "")):
-                await story.go(number)
+                await story.go_to_chapter(number)
                 await until(story, lambda s, n=number: s["at"] == n and sells(s))
                 await asyncio.to_thread(buy_as_a_pupil, chromium, url, name)
                 kill = {"shop": 0, "part": "server", "action": "kill"}
@@ -336,8 +352,8 @@ async def test_the_story_stays_live_for_half_an_hour_in_one_chapter(
 ) -> None:
     first = load_book().chapter[0]
     async with (
-        telling(Book((first,), "?", ()), tmp_path, lambda _: None) as story,
-        serving(story, 0) as (_, address),
+        running_story(Book((first,), "?", ()), tmp_path, lambda _: None) as story,
+        serve_story_page(story, 0) as (_, address),
         aiohttp.ClientSession(timeout=aiohttp.ClientTimeout()) as page,
     ):
         await until(story, lambda state: sells(state) and state["shops"][0]["way"])
@@ -355,6 +371,6 @@ async def test_the_story_stays_live_for_half_an_hour_in_one_chapter(
                                 break
                 assert shop["sold"] > sold
                 sold, traced = shop["sold"], shop["way"]["order"]
-        await story.act(0, "server", "kill")
+        await story.apply_action(0, "server", "kill")
         await until(story, lambda state: state["shops"][0]["outcome"] == "closed")
     print(f"{sold} orders")

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from chandlery.bench.results.descriptor import parse_descriptor
-from chandlery.bench.teaching.lab.diagrams import FINAL, LogEntry
+from chandlery.bench.teaching.lab.diagrams import FINALIZED_LABEL, LogEntry
 from chandlery.bench.teaching.story.way import (
-    NEWEST_BYTES,
-    _purchases,
+    LOG_TAIL_BYTES,
+    _purchase_log_lines,
     steps_on_chain,
     steps_on_servers,
 )
@@ -25,47 +25,49 @@ def line(at_s: float) -> dict[str, Any]:
     return {"at": WALL_S + at_s, "server": "web2", "ms": 30.0, "database_ms": 20.0}
 
 
-def test_a_server_s_line_divides_the_time_of_its_purchase() -> None:
+def test_server_log_line_splits_order_latency_into_steps() -> None:
     lines = [line(4.9), line(5.04), line(6.0)]
     steps = steps_on_servers(SHOP, ORDER, lines, WALL_S, "database1")
     assert [step.ms for step in steps] == pytest.approx([20.0, 10.0, 20.0])
     assert "balancer" in steps[0].does
 
 
-def test_a_log_is_read_wherever_its_lines_are_cut(tmp_path: Path) -> None:
+def test_log_tail_is_parsed_when_it_starts_mid_line(tmp_path: Path) -> None:
     whole = json.dumps({**line(5.0), "status": 201}).encode() + b"\n"
     cut_by_a_kill = whole[:-10] + whole
     [server] = [part.name for part in SHOP.components if part.role == "web"]
     for cut in range(len(whole)):
-        log = whole * (NEWEST_BYTES // len(whole) + 2) + cut_by_a_kill + whole[:cut]
+        log = whole * (LOG_TAIL_BYTES // len(whole) + 2) + cut_by_a_kill + whole[:cut]
         (tmp_path / f"{server}.log").write_bytes(log)
-        found = list(_purchases(tmp_path, SHOP))
-        assert len(found) >= NEWEST_BYTES // len(whole) - 5
+        found = list(_purchase_log_lines(tmp_path, SHOP))
+        assert len(found) >= LOG_TAIL_BYTES // len(whole) - 5
 
 
-def test_nothing_is_told_where_two_purchases_fit() -> None:
+def test_order_matching_two_log_lines_gets_no_trace() -> None:
     assert not steps_on_servers(SHOP, ORDER, [line(5.04), line(5.045)], WALL_S, "db1")
 
 
-def test_a_block_s_way_is_told_from_the_round_that_made_it_final() -> None:
+def test_chain_trace_uses_the_round_that_finalized_the_block() -> None:
     order = attempted("place_order", 5.0, 5.1, order="7", accepted_ns=5_010_000_000)
     heard = [
         LogEntry(5.02, "node2", "PROPOSAL", 9, 0, "aa", "node1"),
         LogEntry(5.05, "node2", "PROPOSAL", 9, 1, "aa", "node3"),
-        LogEntry(5.09, "node4", FINAL, 9, 1, "aa"),
-        LogEntry(5.095, "node1", FINAL, 9, 1, "aa"),
+        LogEntry(5.09, "node4", FINALIZED_LABEL, 9, 1, "aa"),
+        LogEntry(5.095, "node1", FINALIZED_LABEL, 9, 1, "aa"),
     ]
     steps = steps_on_chain(order, heard)
     assert [step.ms for step in steps] == pytest.approx([10.0, 40.0, 40.0, 10.0])
     assert steps[1].who == "Node 3"
 
 
-def test_a_node_that_is_alone_tells_nobody() -> None:
+def test_single_node_trace_has_no_broadcast_step() -> None:
     order = attempted("place_order", 5.0, 5.1, order="7", accepted_ns=5_010_000_000)
-    steps = steps_on_chain(order, [LogEntry(5.09, "node1", FINAL, 9, 0, "aa")])
+    steps = steps_on_chain(
+        order, [LogEntry(5.09, "node1", FINALIZED_LABEL, 9, 0, "aa")]
+    )
     assert "signature" in steps[0].does
     assert not any("others" in step.does for step in steps)
 
 
-def test_an_order_whose_block_is_in_no_log_has_no_way() -> None:
+def test_order_whose_block_is_not_logged_has_no_trace() -> None:
     assert steps_on_chain(ORDER, []) == []

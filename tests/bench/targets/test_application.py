@@ -10,8 +10,17 @@ import pytest
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.targets import application as applications
-from chandlery.bench.targets.application import installed_program, pack, unpack
-from chandlery.bench.targets.launch import Child, Launcher, TargetError, up_command
+from chandlery.bench.targets.application import (
+    installed_program,
+    pack_service,
+    unpack_service,
+)
+from chandlery.bench.targets.launch import (
+    ChildProcess,
+    Launcher,
+    TargetError,
+    up_command,
+)
 from chandlery.bench.targets.remote import make_launcher
 from chandlery.bench.targets.spec import (
     TargetSpec,
@@ -57,7 +66,7 @@ def test_target_that_cannot_run_the_application_is_refused_with_the_reason(
     ],
 )
 def test_backend_is_known_before_the_start(text: str, world: str) -> None:
-    assert target(text).world == world
+    assert target(text).backend == world
 
 
 def test_detection_timeout_keeps_the_application() -> None:
@@ -69,8 +78,14 @@ def test_detection_timeout_keeps_the_application() -> None:
 def test_secrets_of_a_service_are_not_shown(tmp_path: Path) -> None:
     by_url = target("service=http://user:marked@127.0.0.1:1/marked")
     by_command = target("single", Application(tmp_path, ("KEY=marked", "serve")))
-    child = Child(up_command(by_command, tmp_path), tmp_path / "log")
-    assert "marked" not in by_url.shown + by_url.name + child.words + repr(by_command)
+    child = ChildProcess(up_command(by_command, tmp_path), tmp_path / "log")
+    assert (
+        "marked"
+        not in by_url.redacted_text
+        + by_url.name
+        + child.command_line
+        + repr(by_command)
+    )
 
 
 async def test_service_by_url_has_one_endpoint_per_url(tmp_path: Path) -> None:
@@ -104,7 +119,7 @@ def test_archive_keeps_programs_and_links_and_skips_environments(
         (source / name).write_text(name)
     (source / "bin/serve").chmod(0o755)
     (source / "start").symlink_to("bin/serve")
-    unpack(pack(source), copy)
+    unpack_service(pack_service(source), copy)
     assert sorted(path.name for path in copy.rglob("*")) == ["bin", "serve", "start"]
     assert os.access(copy / "start", os.X_OK)
 
@@ -112,11 +127,11 @@ def test_archive_keeps_programs_and_links_and_skips_environments(
 def test_folder_that_cannot_be_copied_is_refused(tmp_path: Path) -> None:
     (tmp_path / "shared").symlink_to("..")
     with pytest.raises(BenchError, match="link"):
-        pack(tmp_path)
+        pack_service(tmp_path)
     with (tmp_path / "data").open("wb") as file:
         file.truncate(applications.FOLDER_MB_MAX * 10**6 + 1)
     with pytest.raises(BenchError, match="folder of their own"):
-        pack(tmp_path)
+        pack_service(tmp_path)
 
 
 def test_hosts_need_only_programs_that_are_not_copied(tmp_path: Path) -> None:

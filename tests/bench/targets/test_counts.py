@@ -10,16 +10,16 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.results import descriptor
 from chandlery.bench.targets.launch import up_command
 from chandlery.bench.targets.spec import (
-    across_sites,
     components_of,
     parse_target,
     with_detection,
+    with_multi_region,
 )
-from chandlery.bench.workload.sites import placement, sites_of
+from chandlery.bench.workload.sites import place_on_sites, sites_of
 from chandlery.central_baseline import cli, config
-from chandlery.central_baseline.composition.compose import compose
+from chandlery.central_baseline.composition.compose import build_plan
 from chandlery.central_baseline.composition.web_tier import WebServer
-from chandlery.central_baseline.config import Layout, Settings
+from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
 from chandlery.central_baseline.errors import UsageError
 from chandlery.central_baseline.rungs import RUNGS
 from chandlery.common.processes.component import Component
@@ -30,10 +30,10 @@ def composed(name: str, folder: Path, cores: float | None = None) -> list[Compon
     parser = argparse.ArgumentParser()
     cli.configure(parser)
     given = parser.parse_args(up_command(parse_target(name), folder / "t", cores)[2:])
-    layout = Layout(given.dir)
-    layout.claim(given.rung)
+    layout = DirectoryLayout(given.dir)
+    layout.claim_for_topology(given.rung)
     counts = {key: getattr(given, key) for key in ("servers", "replicas", "cores")}
-    plan = compose(Settings(given.rung, given.dir, **counts), layout)
+    plan = build_plan(DeploymentSettings(given.rung, given.dir, **counts), layout)
     return [part for group in plan.start_groups for step in group for part in step]
 
 
@@ -110,13 +110,13 @@ def test_impossible_name_is_refused_with_its_cause(name: str, cause: str) -> Non
 def test_counts_survive_a_new_detection_timeout_and_sites() -> None:
     timed = with_detection(parse_target("cached-web-4-detect-20s"), 30)
     assert timed is not None
-    assert (timed.name, timed.rung) == ("cached-web-4-detect-30s", "cached")
-    assert across_sites(["redundant-web-4"]) == ("multi-region-web-4",)
+    assert (timed.name, timed.topology) == ("cached-web-4-detect-30s", "cached")
+    assert with_multi_region(["redundant-web-4"]) == ("multi-region-web-4",)
 
 
 def test_followers_are_placed_at_sites_without_a_validator() -> None:
     roles = components_of(parse_target("validators-1-followers-1"))
-    site_of = placement(sites_of("frankfurt,tokyo"), roles).site_of
+    site_of = place_on_sites(sites_of("frankfurt,tokyo"), roles).site_of
     assert site_of["node1"] != site_of["node2"]
 
 
@@ -152,7 +152,7 @@ def test_connection_pools_shrink_with_a_fractional_allowance(
 @pytest.mark.parametrize("name", RUNGS)
 @pytest.mark.parametrize("cores", [0.1, 1, 8])
 def test_database_accepts_every_pooled_connection(name: str, cores: float) -> None:
-    rung = RUNGS[name].with_allowance(cores)
+    rung = RUNGS[name].with_cpu_quota(cores)
     each = rung.web.connections + rung.web.reading_connections
     assert rung.database.max_connections > rung.servers * rung.web.workers * each
 
@@ -160,4 +160,4 @@ def test_database_accepts_every_pooled_connection(name: str, cores: float) -> No
 @pytest.mark.parametrize("cores", [0, -1, float("nan"), float("inf")])
 def test_allowance_out_of_range_is_refused(cores: float, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="--cores"):
-        Settings("single", tmp_path, cores=cores).check()
+        DeploymentSettings("single", tmp_path, cores=cores).validate()

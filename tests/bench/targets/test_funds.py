@@ -45,7 +45,7 @@ from chandlery.workload import ChainWorkload, write
 
 class Pings(ChainWorkload):
     async def setup(self, chain):
-        self.contract = await chain.deploy("Ping.json")
+        self.contract = await chain.deploy("ClockPing.json")
 
     async def setup_user(self, user):
         await user.transact(self.contract.ping())

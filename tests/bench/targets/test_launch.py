@@ -6,12 +6,12 @@ import pytest
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.targets.launch import (
-    TEMPORARY_BYTES_MAX,
-    Child,
+    TEMP_PATH_BYTES_MAX,
+    ChildProcess,
     Launcher,
     TargetError,
-    network_words,
-    short_folder,
+    network_options,
+    short_temp_folder,
     up_command,
 )
 from chandlery.bench.targets.spec import parse_target
@@ -19,7 +19,7 @@ from tests.browser import other_processes
 
 
 @pytest.mark.slow
-async def test_a_target_serves_when_it_is_said_to_and_is_gone_after(
+async def test_target_serves_after_start_and_leaves_nothing_after_stop(
     tmp_path: Path,
 ) -> None:
     launcher = Launcher("synthetic", tmp_path)
@@ -33,7 +33,7 @@ async def test_a_target_serves_when_it_is_said_to_and_is_gone_after(
     assert [p for p in family if p.is_running()] == []
 
 
-async def test_a_target_that_fails_says_what_it_printed(tmp_path: Path) -> None:
+async def test_failed_start_error_includes_the_process_output(tmp_path: Path) -> None:
     launcher = Launcher("synthetic", tmp_path, truth='{"nonsense": 1}')
     try:
         with pytest.raises(TargetError, match=r"exit code 1; output: .*nonsense"):
@@ -42,13 +42,13 @@ async def test_a_target_that_fails_says_what_it_printed(tmp_path: Path) -> None:
         await launcher.stop()
 
 
-def test_a_deep_temporary_folder_is_left_for_one_that_has_room_for_sockets(
+def test_long_temp_directory_is_avoided_so_socket_paths_fit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    deep = tmp_path / ("d" * TEMPORARY_BYTES_MAX)
+    deep = tmp_path / ("d" * TEMP_PATH_BYTES_MAX)
     deep.mkdir()
     monkeypatch.setattr("tempfile.tempdir", str(deep))
-    found = short_folder("chandlery-validators-4-")
+    found = short_temp_folder("chandlery-validators-4-")
     try:
         longest = found / "t/run/lb/ha.sock.1234567.tmp"
         assert len(str(longest)) <= 107
@@ -57,7 +57,7 @@ def test_a_deep_temporary_folder_is_left_for_one_that_has_room_for_sockets(
         found.rmdir()
 
 
-def test_names_become_the_commands_that_a_user_types(tmp_path: Path) -> None:
+def test_target_names_map_to_their_start_commands(tmp_path: Path) -> None:
     central = up_command(parse_target("horizontal"), tmp_path)
     assert central[1:4] == ["central", "up", "horizontal"]
     chain = up_command(parse_target("validators-7"), tmp_path)
@@ -79,7 +79,7 @@ def test_names_become_the_commands_that_a_user_types(tmp_path: Path) -> None:
 
 
 async def test_a_command_that_hangs_is_stopped_at_its_deadline(tmp_path: Path) -> None:
-    child = Child(["sleep", "600"], tmp_path / "log")
+    child = ChildProcess(["sleep", "600"], tmp_path / "log")
     await child.start()
     with pytest.raises(TargetError, match="did not finish within"):
         await child.wait(0.05)
@@ -87,13 +87,13 @@ async def test_a_command_that_hangs_is_stopped_at_its_deadline(tmp_path: Path) -
 
 
 async def test_output_that_is_not_json_is_quoted(tmp_path: Path) -> None:
-    child = Child(["echo", "hello"], tmp_path / "log")
+    child = ChildProcess(["echo", "hello"], tmp_path / "log")
     await child.start()
     assert await child.wait(10) == 0
     with pytest.raises(TargetError, match="output: hello"):
         child.output_json()
 
 
-def test_whether_shoppers_verify_changes_nothing_in_the_network() -> None:
+def test_client_verification_option_does_not_change_network_options() -> None:
     spec = parse_target("validators-4-native-proven")
-    assert network_words(spec) == network_words(parse_target("validators-4-native"))
+    assert network_options(spec) == network_options(parse_target("validators-4-native"))

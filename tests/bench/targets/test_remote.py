@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from chandlery.bench.targets.launch import console_command
-from chandlery.common.endpoints import open_url, post
-from chandlery.common.jsonrpc import NoAnswer, call
+from chandlery.common.endpoints import build_json_request, open_url
+from chandlery.common.jsonrpc import NoResponseError, call
 from chandlery.common.ports import free_ports
 from chandlery.common.timing import wait_until
 from chandlery.node.networks.layout import change_settings
@@ -71,7 +71,7 @@ def serving(argv: list[Any], port: int, folder: Path, login: str = "") -> Iterat
     url = f"http://{login}127.0.0.1:{port}"
 
     def answers() -> bool:
-        with suppress(NoAnswer):
+        with suppress(NoResponseError):
             return bool(call(url, "eth_chainId"))
         return False
 
@@ -111,7 +111,7 @@ def provider(
         query = calls[0]["params"][0] if calls[0]["method"] == "eth_getLogs" else None
         if query and int(query["toBlock"], 16) - int(query["fromBlock"], 16) > 4:
             return 200, b'{"id":0,"error":{"code":-32005,"message":"limit exceeded"}}'
-        with open_url(post(url, body), 60) as answer:
+        with open_url(build_json_request(url, body), 60) as answer:
             return 200, answer.read()
 
     class Handler(BaseHTTPRequestHandler):

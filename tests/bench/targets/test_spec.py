@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.descriptor import PRIMARY, RUNG_COMPONENTS
+from chandlery.bench.results.descriptor import COMPONENTS_BY_TOPOLOGY, PRIMARY
 from chandlery.bench.targets.spec import (
     CENTRAL_RUNGS,
     LONGEST_DETECTION_S,
@@ -14,9 +14,9 @@ from chandlery.bench.targets.spec import (
     parse_local_targets,
     parse_target,
 )
-from chandlery.central_baseline.composition.compose import compose
-from chandlery.central_baseline.composition.detection import detection_for
-from chandlery.central_baseline.config import Layout, Settings
+from chandlery.central_baseline.composition.compose import build_plan
+from chandlery.central_baseline.composition.detection import detection_timeouts_for
+from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
 from chandlery.central_baseline.errors import UsageError
 from chandlery.central_baseline.rungs import RUNGS
 
@@ -41,7 +41,7 @@ from chandlery.central_baseline.rungs import RUNGS
         ("central=http://a:1", "is named by its descriptor"),
     ],
 )
-def test_a_name_that_means_nothing_is_refused(text: str, told: str) -> None:
+def test_unknown_target_name_is_rejected(text: str, told: str) -> None:
     with pytest.raises(BenchError, match=told):
         parse_target(text)
 
@@ -49,48 +49,48 @@ def test_a_name_that_means_nothing_is_refused(text: str, told: str) -> None:
 def test_a_secret_in_an_address_is_used_and_not_shown() -> None:
     spec = parse_target("geth:chain=http://me:hunter2@host:8545/hunter2,http://b:1")
     assert spec.where == "http://me:hunter2@host:8545/hunter2,http://b:1"
-    assert spec.shown == "geth:chain=http://***@host:8545/***,http://b:1"
+    assert spec.redacted_text == "geth:chain=http://***@host:8545/***,http://b:1"
     assert parse_target(f"chain={spec.where}").name == "chain-host-8545"
 
 
-def test_schemes_are_read_in_any_case_and_blanks_between_nodes_are_none() -> None:
+def test_url_scheme_case_and_spaces_between_nodes_are_ignored() -> None:
     spec = parse_target("Besu:chain=HTTP://a:1/, http://b:2")
     assert (spec.name, spec.where) == ("Besu", "http://a:1,http://b:2")
 
 
-def test_what_has_to_be_started_here_cannot_be_elsewhere() -> None:
+def test_remote_target_is_rejected_where_a_local_one_is_required() -> None:
     with pytest.raises(BenchError, match="geth runs elsewhere"):
         parse_local_targets(("single", "geth:chain=http://a:1"))
 
 
 @pytest.mark.parametrize("name", CENTRAL_RUNGS)
-def test_the_parts_of_a_rung_are_those_that_it_is_composed_of(
+def test_listed_components_match_the_composed_topology(
     name: str, tmp_path: Path
 ) -> None:
-    layout = Layout(tmp_path / name)
-    layout.claim(name)
-    groups = compose(Settings(name, layout.folder), layout).start_groups
+    layout = DirectoryLayout(tmp_path / name)
+    layout.claim_for_topology(name)
+    groups = build_plan(DeploymentSettings(name, layout.folder), layout).start_groups
     composed = {c.name: c.role for group in groups for step in group for c in step}
-    told = dict(RUNG_COMPONENTS[name])
+    told = dict(COMPONENTS_BY_TOPOLOGY[name])
     assert (told.pop(PRIMARY, None) is not None) == (RUNGS[name].replicas > 0)
     assert told == composed
 
 
 @pytest.mark.parametrize("name", CENTRAL_RUNGS)
-def test_detection_timers_are_those_that_the_rung_takes(name: str) -> None:
+def test_detection_timeout_limits_match_those_of_the_topology(name: str) -> None:
     rung, shortest_s = RUNGS[name], SHORTEST_DETECTION_S.get(name)
     if shortest_s is None:
         with pytest.raises(UsageError):
-            detection_for(rung, 60)
+            detection_timeouts_for(rung, 60)
         return
-    detection_for(rung, shortest_s)
-    detection_for(rung, LONGEST_DETECTION_S)
+    detection_timeouts_for(rung, shortest_s)
+    detection_timeouts_for(rung, LONGEST_DETECTION_S)
     for seconds in (shortest_s - 1, LONGEST_DETECTION_S + 1):
         with pytest.raises(UsageError):
-            detection_for(rung, seconds)
+            detection_timeouts_for(rung, seconds)
 
 
-def test_a_chain_has_its_nodes_and_a_url_nothing_to_break() -> None:
+def test_local_chain_lists_its_nodes_and_url_target_has_none() -> None:
     assert components_of(parse_target("validators-2")) == {
         "node1": "validator",
         "node2": "validator",
@@ -98,7 +98,7 @@ def test_a_chain_has_its_nodes_and_a_url_nothing_to_break() -> None:
     assert components_of(parse_target("chain=http://a:1")) == {}
 
 
-def test_a_node_is_asked_at_its_url_as_typed() -> None:
+def test_node_url_is_used_exactly_as_typed() -> None:
     """A proxy that serves a node below /eth/ answers /eth with a redirect."""
     for typed, asked in (
         ("http://a:1/eth/", "http://a:1/eth/"),

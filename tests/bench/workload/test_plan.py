@@ -10,29 +10,29 @@ from statistics import fmean, pvariance
 
 import pytest
 
-from chandlery.bench.shop.data import ENVELOPE_BYTES, sealed_address
+from chandlery.bench.shop.data import ENVELOPE_BYTES, fake_encrypted_address
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.scenario import Fault, RatePoint
 from chandlery.bench.workload.schedule import (
-    Schedule,
+    LazySchedule,
     arrival_times,
-    counted_inside,
-    customer_of,
-    customers_in,
     expected_sessions,
-    fault_moments,
+    fault_times_s,
+    global_customer_number,
     make_plan,
-    plan_inside,
+    make_schedule,
     rate_at,
-    schedule,
+    renumbered_shard_plan,
+    shard_customer_count,
     shard_of,
     shard_plan,
+    with_shard_customer,
 )
 
 QUICK = load_scenario(find_scenario("quick"))
 
 
-def test_the_same_seed_makes_the_same_plan_and_another_seed_another() -> None:
+def test_schedule_is_determined_by_the_seed() -> None:
     assert make_plan(QUICK, 5, 90) == make_plan(QUICK, 5, 90)
     assert make_plan(QUICK, 5, 90) != make_plan(QUICK, 6, 90)
 
@@ -61,7 +61,7 @@ def test_a_rate_is_linear_between_points_and_flat_outside() -> None:
     assert [rate_at(points, at_s) for at_s in moments] == [2, 2, 4, 6, 6]
 
 
-def test_a_surge_brings_the_shoppers_when_it_says() -> None:
+def test_arrivals_increase_during_a_scheduled_surge() -> None:
     points = [RatePoint(0, 1), RatePoint(50, 1), RatePoint(51, 20), RatePoint(60, 20)]
     times = list(arrival_times(Random(1), points, 60.0))
     before = sum(at_s < 50 for at_s in times)
@@ -84,41 +84,39 @@ def test_designs_are_skewed_and_all_steps_keep_to_the_scenario() -> None:
         assert 0 <= session.customer < QUICK.customers
 
 
-def test_envelopes_differ_by_session_and_version_alone() -> None:
-    assert sealed_address(1, 0) == sealed_address(1, 0)
-    assert len({sealed_address(s, v) for s in range(3) for v in range(3)}) == 9
-    assert len(sealed_address(1, 1)) == ENVELOPE_BYTES
+def test_fake_address_depends_only_on_session_and_version() -> None:
+    assert fake_encrypted_address(1, 0) == fake_encrypted_address(1, 0)
+    assert len({fake_encrypted_address(s, v) for s in range(3) for v in range(3)}) == 9
+    assert len(fake_encrypted_address(1, 1)) == ENVELOPE_BYTES
 
 
-def test_several_deaths_come_at_moments_of_their_own_the_same_for_every_target() -> (
-    None
-):
+def test_repeated_faults_get_distinct_reproducible_times() -> None:
     once = Fault("kill", ("web",), at_s=5.0)
-    assert fault_moments(once, "1/0") == [5.0]
+    assert fault_times_s(once, "1/0") == [5.0]
     often = dataclasses.replace(once, times=4, within_s=60.0)
-    moments = fault_moments(often, "1/0")
-    assert moments == fault_moments(often, "1/0") == sorted(moments)
+    moments = fault_times_s(often, "1/0")
+    assert moments == fault_times_s(often, "1/0") == sorted(moments)
     assert len({*moments}) == 4
     assert all(5 <= at_s <= 65 for at_s in moments)
-    assert moments != fault_moments(often, "2/0")
+    assert moments != fault_times_s(often, "2/0")
 
 
-def test_a_long_schedule_is_the_plan_without_being_kept(
+def test_lazy_schedule_yields_the_same_sessions_as_the_full_plan(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     plan = make_plan(QUICK, 3, 12)
     assert expected_sessions(QUICK) == pytest.approx(len(plan), rel=0.1)
-    assert schedule(QUICK, 3, 12) == plan
+    assert make_schedule(QUICK, 3, 12) == plan
     monkeypatch.setattr("chandlery.bench.workload.schedule.KEPT_SESSIONS_MAX", 10)
-    long = schedule(QUICK, 3, 12)
-    assert isinstance(long, Schedule)
+    long = make_schedule(QUICK, 3, 12)
+    assert isinstance(long, LazySchedule)
     assert tuple(long) == tuple(long) == plan
     assert (long[0], long[7], long[2:9]) == (plan[0], plan[7], plan[2:9])
     with pytest.raises(IndexError):
         long[len(plan)]
     for shard in range(3):
-        inside = plan_inside(long, shard, 3)
-        assert list(inside) == list(plan_inside(plan, shard, 3))
+        inside = renumbered_shard_plan(long, shard, 3)
+        assert list(inside) == list(renumbered_shard_plan(plan, shard, 3))
 
 
 PLAN = make_plan(QUICK, 3, 90)
@@ -126,7 +124,7 @@ COUNTS = (1, 2, 3, 7, 240, 300)
 
 
 @pytest.mark.parametrize("shards", COUNTS)
-def test_the_shards_together_are_the_schedule(shards: int) -> None:
+def test_shards_together_make_up_the_whole_schedule(shards: int) -> None:
     cut = [shard_plan(PLAN, shard, shards) for shard in range(shards)]
     together = sorted((s for part in cut for s in part), key=lambda s: s.number)
     assert tuple(together) == PLAN
@@ -134,23 +132,27 @@ def test_the_shards_together_are_the_schedule(shards: int) -> None:
 
 
 @pytest.mark.parametrize("shards", COUNTS)
-def test_all_visits_of_a_customer_are_in_one_shard(shards: int) -> None:
+def test_all_sessions_of_a_customer_are_in_one_shard(shards: int) -> None:
     for shard in range(shards):
         for session in shard_plan(PLAN, shard, shards):
             assert shard_of(session.customer, shards) == shard
 
 
 @pytest.mark.parametrize("shards", COUNTS)
-def test_customers_counted_inside_a_shard_are_counted_back(shards: int) -> None:
-    assert sum(customers_in(240, s, shards) for s in range(shards)) == 240
+def test_shard_customer_numbers_convert_back_to_global_numbers(shards: int) -> None:
+    assert sum(shard_customer_count(240, s, shards) for s in range(shards)) == 240
     for shard in range(shards):
-        count = customers_in(240, shard, shards)
-        inside = [customer_of(number, shard, shards) for number in range(count)]
+        count = shard_customer_count(240, shard, shards)
+        inside = [
+            global_customer_number(number, shard, shards) for number in range(count)
+        ]
         assert inside == [c for c in range(240) if shard_of(c, shards) == shard]
         for session in shard_plan(PLAN, shard, shards):
-            own = counted_inside(session, shards)
+            own = with_shard_customer(session, shards)
             assert 0 <= own.customer < count
-            assert customer_of(own.customer, shard, shards) == session.customer
+            assert (
+                global_customer_number(own.customer, shard, shards) == session.customer
+            )
             assert (own.number, own.start_s, own.steps) == (
                 session.number,
                 session.start_s,

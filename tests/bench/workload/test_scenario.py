@@ -15,13 +15,13 @@ from chandlery.bench.workload.reading import (
 )
 from chandlery.bench.workload.scenario import (
     CURVES,
-    SHIPPED,
-    TABLES,
+    SHIPPED_SCENARIOS_DIR,
+    TOP_LEVEL_KEYS,
     Scenario,
-    arrivals_of,
+    daily_arrival_curve,
     faults_for,
+    load_rate,
     probe_scenario,
-    rate_of,
     trial_scenario,
 )
 from chandlery.bench.workload.schedule import make_plan
@@ -31,17 +31,19 @@ from tests.common.wording import mentions
 # The shipped scenarios load, and every mistake gets a specific error.
 
 
-@pytest.mark.parametrize("path", sorted(SHIPPED.glob("*.toml")), ids=lambda p: p.stem)
+@pytest.mark.parametrize(
+    "path", sorted(SHIPPED_SCENARIOS_DIR.glob("*.toml")), ids=lambda p: p.stem
+)
 def test_every_shipped_scenario_loads(path) -> None:  # type: ignore[no-untyped-def]
     scenario = load_scenario(path)
     assert scenario.name == path.stem
     assert parse_scenario(scenario.source, "stored") == scenario
 
 
-def test_the_phases_follow_each_other() -> None:
+def test_phases_run_from_warmup_through_baseline_and_guard_to_fault() -> None:
     phases = load_scenario(find_scenario("quick")).phases
     moments = (0, phases.warmup_s, phases.fault_at_s - 0.1, phases.fault_at_s)
-    names = [phases.of(at_s) for at_s in moments]
+    names = [phases.phase_at(at_s) for at_s in moments]
     assert names == ["warmup", "baseline", "guard", "after_fault"]
 
 
@@ -66,7 +68,9 @@ def test_the_phases_follow_each_other() -> None:
         ("[phases]", "[phases", "not valid TOML"),
     ],
 )
-def test_mistakes_are_named(old: str, new: str, words: str) -> None:
+def test_invalid_scenario_error_names_the_mistake(
+    old: str, new: str, words: str
+) -> None:
     assert old in QUICK
     with pytest.raises(BenchError, match=words):
         parse_scenario(QUICK.replace(old, new, 1), "mine.toml")
@@ -107,7 +111,7 @@ probes_max = 3
         ('name = "quick"', 'name = "mine/quick"', "name: .* no slash"),
     ],
 )
-def test_a_new_run_refuses_what_would_change_nothing(
+def test_new_run_rejects_settings_that_have_no_effect(
     tmp_path: Path, old: str, new: str, words: str
 ) -> None:
     assert old in QUICK
@@ -124,7 +128,7 @@ def written(tmp_path: Path, text: str) -> Scenario:
     return load_scenario(path)
 
 
-def test_a_few_lines_are_a_scenario(tmp_path: Path) -> None:
+def test_minimal_scenario_file_is_completed_with_defaults(tmp_path: Path) -> None:
     scenario = written(
         tmp_path, 'arrivals.sessions_per_s = 9\nfault = [{kind = "kill"}]'
     )
@@ -178,13 +182,13 @@ def test_all_errors_are_reported_together(tmp_path: Path) -> None:
     "value", ["true", "false", "3", '"x"', "[]", "[1]", "{}", "[{}]"]
 )
 def test_a_value_of_the_wrong_type_is_an_error_and_no_crash(tmp_path, value) -> None:
-    for name in (*TABLES, "extends"):
+    for name in (*TOP_LEVEL_KEYS, "extends"):
         with suppress(BenchError):
             scenario = written(tmp_path, f"{name} = {value}")
             assert parse_scenario(scenario.source, "stored") == scenario
 
 
-def test_a_scenario_may_say_that_nothing_dies() -> None:
+def test_scenario_can_declare_no_faults() -> None:
     calm = QUICK[: QUICK.index("[[fault]]")].replace(
         "[designs]", "[trials]\ncount = 1\nwith_fault = 0\n\n[designs]"
     )
@@ -192,7 +196,7 @@ def test_a_scenario_may_say_that_nothing_dies() -> None:
     assert parse_scenario(calm + objective, "calm.toml").faults == ()
 
 
-def test_an_unknown_scenario_names_those_there_are() -> None:
+def test_unknown_scenario_error_lists_the_shipped_scenarios() -> None:
     with pytest.raises(BenchError, match=r"shipped are .*quick"):
         find_scenario("sprint")
 
@@ -225,7 +229,7 @@ def test_a_fault_that_names_a_target_is_for_that_target_alone() -> None:
     assert faults_for(STANDARD, "single")[0].targets == ()
 
 
-def test_load_is_held_as_long_as_the_targets_own_fault_asks() -> None:
+def test_load_duration_follows_the_hold_time_of_the_targets_fault() -> None:
     single = trial_scenario(STANDARD, "single", 10.0, True)
     replicated = trial_scenario(STANDARD, "replicated", 10.0, True)
     assert single.phases.after_fault_s == STANDARD.phases.after_fault_s
@@ -247,11 +251,11 @@ def test_a_probe_is_long_enough_for_its_percentile(rate: float) -> None:
     assert probe.phases.baseline_s >= 30
 
 
-def test_a_load_is_a_rate_or_a_share_of_the_knee() -> None:
+def test_load_is_a_fixed_rate_or_a_share_of_max_throughput() -> None:
     low, half, high = STANDARD.loads
-    assert rate_of(low, 200.0) == 24
-    assert rate_of(half, 200.0) == 100
-    assert rate_of(high, 200.0) == 160
+    assert load_rate(low, 200.0) == 24
+    assert load_rate(half, 200.0) == 100
+    assert load_rate(high, 200.0) == 160
 
 
 @pytest.mark.parametrize(
@@ -265,20 +269,22 @@ def test_a_load_is_a_rate_or_a_share_of_the_knee() -> None:
         ("equivalence_ratio = 1.1", "equivalence_ratio = 9", "from 1 to 2"),
     ],
 )
-def test_mistakes_in_loads_and_curves_are_named(old: str, new: str, words: str) -> None:
+def test_invalid_load_or_curve_error_names_the_mistake(
+    old: str, new: str, words: str
+) -> None:
     assert old in TEXT
     with pytest.raises(BenchError, match=words):
         parse_scenario(TEXT.replace(old, new, 1), "mine.toml")
 
 
-def test_a_share_of_a_knee_that_is_not_searched_is_refused() -> None:
+def test_relative_load_without_a_load_sweep_is_rejected() -> None:
     with pytest.raises(BenchError, match="how to search it"):
         parse_scenario(QUICK + LOADS, "mine.toml")
 
 
 @pytest.mark.parametrize("curve", sorted(CURVES))
-def test_a_pressed_day_has_the_requests_that_it_says(curve: str) -> None:
-    points = arrivals_of(curve, 100_000, 900.0, 2.6)
+def test_compressed_day_has_the_declared_number_of_requests(curve: str) -> None:
+    points = daily_arrival_curve(curve, 100_000, 900.0, 2.6)
     sessions = sum(
         (b.at_s - a.at_s) * (a.sessions_per_s + b.sessions_per_s) / 2
         for a, b in pairwise(points)
@@ -289,7 +295,7 @@ def test_a_pressed_day_has_the_requests_that_it_says(curve: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["small-day", "busy-day", "holiday", "burst"])
-def test_the_plan_of_a_day_has_its_requests(name: str) -> None:
+def test_schedule_of_a_day_contains_the_declared_requests(name: str) -> None:
     scenario = load_scenario(find_scenario(name))
     # A tenth of the day's load shows the same pattern and runs faster.
     thin = dataclasses.replace(

@@ -8,7 +8,7 @@ from tests.central_baseline.client import Client, UpRung
 from tests.central_baseline.web.routes.test_accounts import PASSWORD, fresh_name
 
 
-async def test_the_command_prints_a_code_and_what_to_do_with_it(shop: Client) -> None:
+async def test_password_command_prints_a_working_reset_code(shop: Client) -> None:
     name = fresh_name()
     credentials = {"name": name, "password": PASSWORD}
     await shop.ask("POST", "/api/accounts", credentials)
@@ -22,7 +22,7 @@ async def test_the_command_prints_a_code_and_what_to_do_with_it(shop: Client) ->
     assert (await shop.ask("PUT", "/api/password", body)).status == 200
 
 
-def test_a_name_that_nobody_has_and_a_shop_that_is_closed_are_said(
+def test_password_command_fails_for_unknown_account_or_stopped_shop(
     database_rung: UpRung, tmp_path: object
 ) -> None:
     nobody = told("password", "nobody-here", "--dir", str(database_rung.folder))

@@ -7,10 +7,10 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 
 from chandlery.central_baseline import benchmark
-from chandlery.central_baseline.benchmark import HttpClient, head_of
+from chandlery.central_baseline.benchmark import HttpClient, build_request_head
 from chandlery.central_baseline.errors import CentralError
 
-HEAD = head_of("/api/orders", "shop.test", "secret")
+HEAD = build_request_head("/api/orders", "shop.test", "secret")
 
 
 @asynccontextmanager
@@ -43,7 +43,7 @@ async def answering(*pieces: bytes) -> AsyncIterator[tuple[HttpClient, list[byte
         server.close()
 
 
-async def test_an_answer_in_pieces_is_put_together_and_the_next_one_too() -> None:
+async def test_client_reassembles_consecutive_fragmented_responses() -> None:
     pieces = (b"HTTP/1.1 201 Cre", b"ated\r\ncontent-length: 5\r\n\r", b"\nwa", b"xed")
     async with answering(*pieces) as (shopper, asked):
         assert await shopper.post(HEAD, b"{}") == (201, b"waxed")
@@ -58,7 +58,7 @@ async def test_an_answer_in_pieces_is_put_together_and_the_next_one_too() -> Non
 async def test_an_unfinished_response_times_out_and_closes_the_connection(
     monkeypatch,
 ) -> None:
-    monkeypatch.setattr(benchmark, "ANSWER_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(benchmark, "RESPONSE_TIMEOUT_S", 0.01)
     piece = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
     async with answering(piece) as (shopper, _):
         with pytest.raises(CentralError, match="timed out"):
@@ -67,7 +67,7 @@ async def test_an_unfinished_response_times_out_and_closes_the_connection(
             await shopper.post(HEAD, b"{}")
 
 
-async def test_a_server_that_hangs_up_is_said() -> None:
+async def test_client_raises_when_server_closes_the_connection() -> None:
     async with answering() as (shopper, _):
         with pytest.raises(CentralError, match="closed the connection"):
             await shopper.post(HEAD, b"{}")

@@ -55,11 +55,11 @@ def processes_of(folder: Path) -> list[psutil.Process]:
 @pytest.fixture
 def folder(tmp_path: Path) -> Iterator[Path]:
     yield tmp_path / "rung"
-    daemon.down(tmp_path / "rung")
+    daemon.stop_deployment(tmp_path / "rung")
 
 
 @pytest.mark.smoke
-def test_up_status_down_and_nothing_stays(folder: Path) -> None:
+def test_up_status_and_down_leave_no_processes(folder: Path) -> None:
     up = run("up", "single", "--dir", str(folder), "--json")
     assert up.returncode == 0, up.stderr
     url = json.loads(up.stdout)["urls"][0]
@@ -86,7 +86,7 @@ def test_up_status_down_and_nothing_stays(folder: Path) -> None:
     assert (gone.returncode, gone.stdout) == (1, "single is not running\n")
 
 
-def test_ctrl_c_in_the_foreground_stops_everything_and_says_so(folder: Path) -> None:
+def test_ctrl_c_in_foreground_stops_and_reports_all_servers(folder: Path) -> None:
     with subprocess.Popen(
         [*COMMAND, "up", "single", "--dir", str(folder), "--foreground"],
         stdout=subprocess.PIPE,
@@ -105,7 +105,7 @@ def test_ctrl_c_in_the_foreground_stops_everything_and_says_so(folder: Path) -> 
     assert processes_of(folder) == []
 
 
-def test_ctrl_c_while_starting_leaves_nothing(folder: Path) -> None:
+def test_ctrl_c_during_startup_leaves_no_processes(folder: Path) -> None:
     with subprocess.Popen(
         [*COMMAND, "up", "database", "--dir", str(folder), "--foreground"],
         stdout=subprocess.PIPE,
@@ -119,7 +119,7 @@ def test_ctrl_c_while_starting_leaves_nothing(folder: Path) -> None:
     assert processes_of(folder) == []
 
 
-def test_a_killed_supervisor_takes_its_servers_along(folder: Path) -> None:
+def test_killing_the_supervisor_also_ends_its_servers(folder: Path) -> None:
     assert run("up", "single", "--dir", str(folder)).returncode == 0
     below = processes_of(folder)
     daemon = next(
@@ -133,7 +133,7 @@ def test_a_killed_supervisor_takes_its_servers_along(folder: Path) -> None:
     assert run("up", "single", "--dir", str(folder)).returncode == 0
 
 
-def test_an_ordinary_user_needs_nothing_of_root_s(folder: Path) -> None:
+def test_up_and_down_work_without_root_privileges(folder: Path) -> None:
     """Root runs as an ordinary user inside a user namespace."""
     if os.geteuid() != 0:
         pytest.skip("all tests here are run by an ordinary user")
@@ -149,7 +149,7 @@ def test_an_ordinary_user_needs_nothing_of_root_s(folder: Path) -> None:
     assert processes_of(folder) == []
 
 
-def test_a_taken_port_is_named_before_anything_starts(folder: Path) -> None:
+def test_up_reports_port_in_use_before_starting_servers(folder: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         up = told("up", "single", "--dir", str(folder), "--port", str(port))
@@ -159,7 +159,7 @@ def test_a_taken_port_is_named_before_anything_starts(folder: Path) -> None:
     assert processes_of(folder) == []
 
 
-def test_a_folder_of_another_rung_is_refused(folder: Path) -> None:
+def test_up_rejects_directory_of_another_topology(folder: Path) -> None:
     folder.mkdir()
     (folder / "rung.json").write_text('{"format": 1, "rung": "database"}')
     up = told("up", "single", "--dir", str(folder))
@@ -167,7 +167,7 @@ def test_a_folder_of_another_rung_is_refused(folder: Path) -> None:
     assert "holds the topology 'database'" in up.stderr
 
 
-def test_a_folder_with_other_things_is_refused(folder: Path) -> None:
+def test_up_rejects_directory_with_unrelated_files(folder: Path) -> None:
     folder.mkdir()
     (folder / "thesis.txt").write_text("irreplaceable")
     up = told("up", "single", "--dir", str(folder))
@@ -176,19 +176,19 @@ def test_a_folder_with_other_things_is_refused(folder: Path) -> None:
     assert os.listdir(folder) == ["thesis.txt"]
 
 
-def test_an_unknown_rung_lists_those_there_are(tmp_path: Path) -> None:
+def test_unknown_topology_error_lists_the_valid_names(tmp_path: Path) -> None:
     up = told("up", "cloud", "--dir", str(tmp_path))
     assert up.returncode == 2
     assert "there are single, database" in up.stderr
 
 
-def test_down_of_what_is_not_up_says_so(tmp_path: Path) -> None:
+def test_down_of_stopped_deployment_reports_not_running(tmp_path: Path) -> None:
     down = told("down", "single", "--dir", str(tmp_path / "nothing"))
     assert down.returncode == 0
     assert "was not running" in down.stdout
 
 
-def test_a_folder_says_itself_which_rung_it_is(folder: Path) -> None:
+def test_commands_infer_the_topology_from_the_directory(folder: Path) -> None:
     folder.mkdir()
     unknown = told("down", "--dir", str(folder))
     assert unknown.returncode == 2
@@ -215,7 +215,7 @@ def test_a_folder_says_itself_which_rung_it_is(folder: Path) -> None:
         ("cdn", "0.0.0.0", "central manifests cdn"),
     ],
 )
-def test_an_unusable_host_is_refused_before_anything_is_written(
+def test_up_rejects_unusable_host_before_writing_files(
     rung: str, host: str, cause: str, tmp_path: Path
 ) -> None:
     ran = told("up", rung, "--host", host, "--dir", str(tmp_path / "shop"))

@@ -23,7 +23,7 @@ async def client(whole_rung: UpRung) -> AsyncIterator[Client]:
         yield found
 
 
-async def test_a_switchover_moves_the_primary_and_loses_nothing(
+async def test_switchover_moves_the_primary_without_losing_orders(
     client: Client,
 ) -> None:
     before = await primary(client.rung)
@@ -38,7 +38,7 @@ async def test_a_switchover_moves_the_primary_and_loses_nothing(
     await assert_books_match(client, shoppers.history)
 
 
-async def test_only_a_copy_can_take_over(client: Client) -> None:
+async def test_switchover_to_the_current_primary_is_rejected(client: Client) -> None:
     at = await primary(client.rung)
     with pytest.raises(UsageError, match=f"{at} is the primary already"):
         await asyncio.to_thread(operating.switchover, client.rung.folder, at)
@@ -46,7 +46,7 @@ async def test_only_a_copy_can_take_over(client: Client) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-async def test_a_rolling_restart_fails_no_read_and_loses_nothing(
+async def test_rolling_restart_fails_no_reads_and_loses_no_orders(
     client: Client,
 ) -> None:
     tokens = await client.provision(4)
@@ -65,36 +65,40 @@ async def test_a_rolling_restart_fails_no_read_and_loses_nothing(
     await assert_books_match(client, shoppers.history)
 
 
-def test_nothing_can_be_operated_that_is_not_up(tmp_path: Path) -> None:
+def test_switchover_fails_when_deployment_is_not_running(tmp_path: Path) -> None:
     with pytest.raises(CentralError, match="nothing is running"):
         operating.switchover(tmp_path)
 
 
-def test_a_rung_without_a_second_one_says_so(database_rung: UpRung) -> None:
+def test_switchover_and_rolling_restart_require_redundant_servers(
+    database_rung: UpRung,
+) -> None:
     with pytest.raises(UsageError, match="no standby"):
         operating.switchover(database_rung.folder)
     with pytest.raises(UsageError, match="no redundant"):
         list(operating.rolling_restart(database_rung.folder))
 
 
-async def test_pgbench_and_shop_buy_on_the_same_books(
+async def test_benchmark_runs_pgbench_and_shop_against_one_database(
     shop: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ask_for = benchmark.ask_for
+    ask_for = benchmark.load_test_route
     sold: list[int] = []
 
-    async def counted(rung: benchmark.RungClient, route: str, seconds: float) -> int:
+    async def counted(
+        rung: benchmark.DeploymentClient, route: str, seconds: float
+    ) -> int:
         sold.append(await ask_for(rung, route, seconds))
         return sold[-1]
 
-    monkeypatch.setattr(benchmark, "ask_for", counted)
+    monkeypatch.setattr(benchmark, "load_test_route", counted)
     monkeypatch.setattr(benchmark, "WARMUP_S", 0.0)
     # pgbench's time includes connecting, so use few clients to leave time to run.
-    monkeypatch.setattr(benchmark, "SHOPPERS", 4)
+    monkeypatch.setattr(benchmark, "CLIENT_COUNT", 4)
     turn_s = 2
     before = len(await shop.all_orders())
     measured = await asyncio.to_thread(
-        lambda: benchmark.measure(shop.rung.folder, turns=1, turn_s=turn_s)
+        lambda: benchmark.run_benchmark(shop.rung.folder, turns=1, turn_s=turn_s)
     )
     assert min(*measured.shop, *measured.pgbench) > 0
     bought = len(await shop.all_orders()) - before
@@ -103,11 +107,11 @@ async def test_pgbench_and_shop_buy_on_the_same_books(
     assert by_pgbench > 0
     ledger = (await shop.admin("GET", "/admin/ledger")).body
     assert ledger["conserved"] is True
-    lines = benchmark.report("database", measured)
-    assert f"ratio {measured.ratio:.2f}" in lines[-1]
+    lines = benchmark.format_report("database", measured)
+    assert f"ratio {measured.throughput_ratio:.2f}" in lines[-1]
 
 
-async def test_each_route_is_measured_beside_a_static_answer(
+async def test_route_benchmark_measures_each_route_and_a_static_baseline(
     shop: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(benchmark, "ROUTE_WARMUP_S", 0.01)
@@ -117,5 +121,5 @@ async def test_each_route_is_measured_beside_a_static_answer(
     assert list(costs) == ["static", "browse", "quote", "profile", "track", "order"]
     # The kernel counts CPU time in 10 ms ticks, so some routes may show zero.
     assert sum(us for by_role in costs.values() for us in by_role.values()) > 0
-    lines = benchmark.report_routes(costs)[1:]
+    lines = benchmark.format_route_costs(costs)[1:]
     assert [line.split()[0] for line in lines] == list(costs)

@@ -2,7 +2,10 @@
 
 import pytest
 
-from chandlery.central_baseline.operations import Copies, meaning
+from chandlery.central_baseline.operations import (
+    ReplicationStatus,
+    describe_outage_impact,
+)
 from tests.common.wording import mentions
 
 CDN = {
@@ -18,20 +21,22 @@ CDN = {
     "dns1": "dns",
     "dns2": "dns",
 }
-WHOLE = Copies("db1", ("db2", "db3"))
+WHOLE = ReplicationStatus("db1", ("db2", "db3"))
 
 
 def said(
-    dead: set[str], copies: Copies | None = WHOLE, roles: dict[str, str] | None = None
+    dead: set[str],
+    copies: ReplicationStatus | None = WHOLE,
+    roles: dict[str, str] | None = None,
 ) -> str:
     components = [
         {"name": name, "role": role, "state": "dead" if name in dead else "running"}
         for name, role in (roles or CDN).items()
     ]
-    return "; ".join(meaning(components, copies))
+    return "; ".join(describe_outage_impact(components, copies))
 
 
-def test_where_everything_runs_nothing_is_said() -> None:
+def test_status_reports_no_impact_when_all_components_run() -> None:
     assert said(set()) == ""
     assert said(set(), None, {"server": "server"}) == ""
     assert said(set(), None, {"app1": "web", "database": "database"}) == ""
@@ -53,11 +58,13 @@ def test_where_everything_runs_nothing_is_said() -> None:
         ({"db2", "db3"}, ("1 of 3", "need 2")),
     ],
 )
-def test_each_death_has_its_sentence(dead: set[str], words: tuple[str, ...]) -> None:
+def test_status_describes_the_impact_of_each_failed_component(
+    dead: set[str], words: tuple[str, ...]
+) -> None:
     assert mentions(said(dead), *words)
 
 
-def test_what_has_no_second_one_stops() -> None:
+def test_status_reports_outage_when_a_non_redundant_component_fails() -> None:
     alone = said({"server"}, None, {"server": "server"})
     assert mentions(alone, "nothing is served", "server")
     roles = {"app1": "web", "database": "database"}
@@ -67,12 +74,12 @@ def test_what_has_no_second_one_stops() -> None:
     assert "static" not in said({"balancer"}, None, roles)
 
 
-def test_a_standby_that_has_yet_to_catch_up_is_no_copy() -> None:
-    behind = said(set(), Copies("db1", ("db3",)))
+def test_status_does_not_count_lagging_standby_as_synchronous() -> None:
+    behind = said(set(), ReplicationStatus("db1", ("db3",)))
     assert mentions(behind, "db2", "catch up")
     assert "db3" not in behind
-    nobody = said(set(), Copies("db1", ()))
+    nobody = said(set(), ReplicationStatus("db1", ()))
     assert mentions(nobody, "no synchronous standby", "db1")
     # A standby that the agents still list may already be down.
-    assert nobody in said({"db3"}, Copies("db1", ("db3",)))
+    assert nobody in said({"db3"}, ReplicationStatus("db1", ("db3",)))
     assert "no primary" in said(set(), None)

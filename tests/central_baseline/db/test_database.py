@@ -13,8 +13,8 @@ from chandlery.central_baseline.db.database import (
     DatabaseUnavailable,
     OutcomeUnknown,
     Overloaded,
-    PremiseFailed,
-    connected,
+    StaleReadError,
+    admin_connection,
 )
 from chandlery.central_baseline.dsn import Dsn
 from tests.central_baseline.client import Client, no_database
@@ -29,7 +29,7 @@ async def one(shop: Client) -> AsyncIterator[Database]:
     await found.close()
 
 
-async def test_a_backend_that_dies_under_a_write_leaves_its_outcome_unknown(
+async def test_backend_termination_during_write_raises_outcome_unknown(
     one: Database,
 ) -> None:
     with pytest.raises(OutcomeUnknown):
@@ -37,7 +37,7 @@ async def test_a_backend_that_dies_under_a_write_leaves_its_outcome_unknown(
     assert (await one.read("SELECT 1 AS one"))[0]["one"] == 1
 
 
-async def test_a_read_survives_a_connection_that_was_cut(
+async def test_read_is_retried_after_its_connection_was_terminated(
     one: Database, shop: Client
 ) -> None:
     pid = (await one.read("SELECT pg_backend_pid() AS pid"))[0]["pid"]
@@ -48,16 +48,16 @@ async def test_a_read_survives_a_connection_that_was_cut(
     assert (await one.read("SELECT 1 AS one"))[0]["one"] == 1
 
 
-async def test_no_connection_in_time_means_nothing_was_done(
+async def test_pool_timeout_on_write_raises_overloaded(
     one: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with one.transaction():
-        monkeypatch.setattr(module, "ACQUIRE_S", 0.05)
+        monkeypatch.setattr(module, "ACQUIRE_TIMEOUT_S", 0.05)
         with pytest.raises(Overloaded):
             await one.write("SELECT 1")
 
 
-async def test_a_write_given_up_keeps_its_connection_until_the_server_has_ended_it(
+async def test_timed_out_write_holds_its_connection_until_the_server_finishes(
     one: Database, shop: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pid = (await one.read("SELECT pg_backend_pid() AS pid"))[0]["pid"]
@@ -66,7 +66,7 @@ async def test_a_write_given_up_keeps_its_connection_until_the_server_has_ended_
     await holder.execute("SELECT pg_advisory_lock(23)")
     with monkeypatch.context() as hurry:
         hurry.setattr(module, "STATEMENT_TIMEOUT_S", 0.05)
-        hurry.setattr(module, "ACQUIRE_S", 0.05)
+        hurry.setattr(module, "ACQUIRE_TIMEOUT_S", 0.05)
         with pytest.raises(OutcomeUnknown):
             await one.write("SELECT pg_advisory_xact_lock(23)")
         with pytest.raises(Overloaded):  # No further backend is left waiting.
@@ -75,7 +75,7 @@ async def test_a_write_given_up_keeps_its_connection_until_the_server_has_ended_
     assert (await one.write("SELECT pg_backend_pid() AS pid"))[0]["pid"] == pid
 
 
-async def test_a_warning_about_the_replicas_makes_a_commit_doubtful(
+async def test_replication_warning_on_commit_raises_outcome_unknown(
     one: Database,
 ) -> None:
     warn = (
@@ -87,7 +87,9 @@ async def test_a_warning_about_the_replicas_makes_a_commit_doubtful(
     assert await one.write("SELECT 1") != []
 
 
-async def test_a_warning_and_then_a_cut_is_unknown_too(one: Database) -> None:
+async def test_replication_warning_then_disconnect_raises_outcome_unknown(
+    one: Database,
+) -> None:
     warn_and_die = (
         "DO $$ BEGIN RAISE WARNING 'canceling the wait for synchronous replication "
         "and terminating connection due to administrator command'; "
@@ -98,7 +100,7 @@ async def test_a_warning_and_then_a_cut_is_unknown_too(one: Database) -> None:
     assert await one.write("SELECT 1") != []
 
 
-async def test_a_cancelled_read_costs_its_connection_and_nothing_else(
+async def test_cancelled_read_discards_its_connection_and_pool_recovers(
     one: Database,
 ) -> None:
     before = (await one.read("SELECT pg_backend_pid() AS pid"))[0]["pid"]
@@ -108,17 +110,17 @@ async def test_a_cancelled_read_costs_its_connection_and_nothing_else(
     assert (await one.read("SELECT pg_backend_pid() AS pid"))[0]["pid"] != before
 
 
-async def test_a_failed_premise_is_told_apart(one: Database) -> None:
-    with pytest.raises(PremiseFailed):
+async def test_stale_read_sqlstate_raises_its_own_exception(one: Database) -> None:
+    with pytest.raises(StaleReadError):
         await one.write("DO $$ BEGIN RAISE SQLSTATE 'SH001'; END $$")
 
 
-async def test_an_error_of_ours_is_not_dressed_up(one: Database) -> None:
+async def test_sql_programming_error_propagates_unchanged(one: Database) -> None:
     with pytest.raises(asyncpg.UndefinedColumnError):
         await one.write("SELECT no_such_column")
 
 
-async def test_nobody_listening_means_nothing_was_done() -> None:
+async def test_unreachable_server_raises_database_unavailable() -> None:
     nobody = Database(no_database(), 1, "test")
     with pytest.raises(DatabaseUnavailable):
         await nobody.write("SELECT 1")
@@ -127,7 +129,7 @@ async def test_nobody_listening_means_nothing_was_done() -> None:
     await asyncio.wait_for(nobody.close(), 5)
 
 
-async def test_a_server_that_only_reads_is_not_taken_for_the_primary(
+async def test_read_only_server_is_not_accepted_as_primary(
     shop: Client,
 ) -> None:
     dsn = superuser_dsn(shop.rung.layout, shop.rung.admin["dsn"])
@@ -145,25 +147,25 @@ async def test_a_server_that_only_reads_is_not_taken_for_the_primary(
 def behind_silent_host(shop: Client, silent: socket.socket) -> Dsn:
     """Return a DSN whose first host is silent, and whose second is the database."""
     hosts = f"@127.0.0.1:{silent.getsockname()[1]},"
-    return Dsn.parse(shop.rung.admin["dsn"].replace("@", hosts)).replacing(
+    return Dsn.parse(shop.rung.admin["dsn"].replace("@", hosts)).with_options(
         connect_timeout="2"
     )
 
 
 @pytest.mark.slow
-async def test_prefer_standby_falls_back_to_a_primary_behind_a_silent_host(
+async def test_prefer_standby_falls_back_to_primary_after_unresponsive_host(
     shop: Client,
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         dsn = behind_silent_host(shop, silent)
-        async with connected(
-            dsn.replacing(target_session_attrs="prefer-standby")
+        async with admin_connection(
+            dsn.with_options(target_session_attrs="prefer-standby")
         ) as db:
             assert await db.fetchval("SELECT 1") == 1
 
 
 @pytest.mark.slow
-async def test_a_pool_waits_for_a_silent_host_only_once(shop: Client) -> None:
+async def test_pool_tries_an_unresponsive_host_only_once(shop: Client) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         pool = Database(behind_silent_host(shop, silent).url, 2, "test")
         await pool.read("SELECT 1")
@@ -176,7 +178,7 @@ async def test_a_pool_waits_for_a_silent_host_only_once(shop: Client) -> None:
             silent.accept()
 
 
-async def test_a_scan_may_take_longer_than_the_read_timeout(shop: Client) -> None:
+async def test_slow_query_may_exceed_the_read_timeout(shop: Client) -> None:
     replica = Database(shop.rung.admin["dsn"], 1, "test", patience_s=0.01)
-    assert len(await replica.scan("SELECT pg_sleep(0.2)")) == 1
+    assert len(await replica.read_slow_query("SELECT pg_sleep(0.2)")) == 1
     await replica.close()

@@ -11,12 +11,16 @@ import pytest
 from chandlery.central_baseline.db import accounts, orders
 from chandlery.central_baseline.db.accounts import Account
 from chandlery.central_baseline.db.database import (
+    ClosedIdempotencyKeyError,
     Database,
-    PremiseFailed,
-    ReferenceClosed,
+    StaleReadError,
 )
 from chandlery.central_baseline.db.orders import Purchase
-from chandlery.central_baseline.shop.selling import Seller, Sold, decide
+from chandlery.central_baseline.shop.selling import (
+    OrderService,
+    PurchaseResult,
+    validate_purchase,
+)
 from chandlery.shop_contract.rules import Design, OrderRequest, Reason, Rejected
 from tests.central_baseline.client import Client
 from tests.central_baseline.web_shop import superuser_dsn
@@ -47,23 +51,25 @@ async def request_for(shop: Client, design: Design) -> OrderRequest:
 async def purchase_of(
     database: Database, buyer: Account, request: OrderRequest
 ) -> Purchase:
-    seen = await orders.snapshot(database, buyer.id, request.reference, request.design)
+    seen = await orders.read_purchase_snapshot(
+        database, buyer.id, request.reference, request.design
+    )
     payment = request.maximum_price * request.quantity
-    decided = decide(buyer, request, payment, seen)
+    decided = validate_purchase(buyer, request, payment, seen)
     assert isinstance(decided, Purchase)
     return decided
 
 
-async def test_a_standby_that_lacks_an_account_tells_of_a_new_one(
+async def test_unreplicated_account_has_empty_profile_and_zero_balance(
     database: Database,
 ) -> None:
     lacking = Account(10**12, "not replayed yet", frozenset())
     profile = await accounts.read_profile(database, lacking.id)
     assert profile == accounts.Profile(None, 0)
-    assert await accounts.read_owed(database, lacking) == 0
+    assert await accounts.read_amount_owed(database, lacking) == 0
 
 
-async def test_each_gets_the_order_of_its_own_purchase(
+async def test_group_insert_returns_the_matching_order_for_each_purchase(
     shop: Client, database: Database
 ) -> None:
     buyers = await buyers_of(shop, len(DESIGNS))
@@ -72,14 +78,14 @@ async def test_each_gets_the_order_of_its_own_purchase(
         await purchase_of(database, buyer, request)
         for buyer, request in zip(buyers, wanted, strict=True)
     ]
-    placed = await orders.place_together(database, bought)
+    placed = await orders.insert_purchases(database, bought)
     found = [(each.order.buyer, each.order.reference) for each in placed if each]
     assert found == [(str(p.account_id), p.placed.order.reference) for p in bought]
-    stored = [await orders.read_one(database, each.id) for each in placed if each]
+    stored = [await orders.read_order(database, each.id) for each in placed if each]
     assert stored == placed
 
 
-async def test_a_retry_that_comes_with_the_first_is_none_of_the_group(
+async def test_group_insert_skips_purchases_with_duplicate_idempotency_key(
     shop: Client, database: Database
 ) -> None:
     """This holds even if the retry orders something different."""
@@ -87,31 +93,34 @@ async def test_a_retry_that_comes_with_the_first_is_none_of_the_group(
     request = await request_for(shop, DESIGNS[0])
     first = await purchase_of(database, buyer, request)
     other = await purchase_of(database, buyer, replace(request, quantity=2))
-    placed = await orders.place_together(database, [first, other, first])
+    placed = await orders.insert_purchases(database, [first, other, first])
     assert placed[0] is not None
     assert placed[0].order.quantity == 1
     assert placed[1:] == [None, None]
-    assert await orders.place_together(database, [first]) == [None]
-    again = await orders.place(database, first)
+    assert await orders.insert_purchases(database, [first]) == [None]
+    again = await orders.insert_purchase(database, first)
     assert (again.id, again.replays) == (placed[0].id, 1)
 
 
-async def test_a_reference_that_was_closed_keeps_its_group_from_being_written(
+async def test_closed_idempotency_key_rolls_back_the_whole_group_insert(
     shop: Client, database: Database
 ) -> None:
     buyers = await buyers_of(shop, 2)
     request = await request_for(shop, DESIGNS[0])
     both = [await purchase_of(database, buyer, request) for buyer in buyers]
-    assert await orders.close(database, buyers[1].id, request.reference) == []
-    with pytest.raises(PremiseFailed):
-        await orders.place_together(database, both)
+    assert await orders.close_reference(database, buyers[1].id, request.reference) == []
+    with pytest.raises(StaleReadError):
+        await orders.insert_purchases(database, both)
     for buyer in buyers:
-        assert await orders.settled(database, buyer.id, [request.reference]) == []
-    with pytest.raises(ReferenceClosed):
-        await orders.place(database, both[1])
+        assert (
+            await orders.read_settled_orders(database, buyer.id, [request.reference])
+            == []
+        )
+    with pytest.raises(ClosedIdempotencyKeyError):
+        await orders.insert_purchase(database, both[1])
 
 
-async def test_who_would_have_to_wait_for_a_turn_is_left_out(
+async def test_group_insert_skips_purchase_whose_key_is_locked(
     shop: Client, database: Database
 ) -> None:
     buyers = await buyers_of(shop, 2)
@@ -124,13 +133,13 @@ async def test_who_would_have_to_wait_for_a_turn_is_left_out(
         await other.execute(
             "SELECT take_turns($1, $2)", first.account_id, [request.reference]
         )
-        placed = await orders.place_together(database, [first, second])
+        placed = await orders.insert_purchases(database, [first, second])
     await other.close()
     assert placed[0] is None
     assert placed[1] is not None
 
 
-async def test_one_that_cannot_be_had_takes_no_other_along(
+async def test_rejected_purchase_does_not_fail_concurrent_purchases(
     shop: Client, database: Database
 ) -> None:
     buyers = await buyers_of(shop, len(DESIGNS))
@@ -138,15 +147,17 @@ async def test_one_that_cannot_be_had_takes_no_other_along(
     made = await shop.admin("POST", "/admin/provision", {"prefix": prefix, "count": 1})
     homeless = Account(int(made.body["accounts"][0]["account"]), prefix, frozenset())
     wanted = [await request_for(shop, design) for design in DESIGNS]
-    seller = Seller(database)
+    seller = OrderService(database)
 
-    async def sell(buyer: Account, request: OrderRequest) -> Sold | Rejected:
+    async def sell(buyer: Account, request: OrderRequest) -> PurchaseResult | Rejected:
         new = replace(request, reference=os.urandom(32))
-        return await seller.sell(buyer, new, request.maximum_price)
+        return await seller.place_order(buyer, new, request.maximum_price)
 
     for _ in range(2):  # In the second pass, all prices are cached.
         sold = await asyncio.gather(
             *map(sell, buyers, wanted), sell(homeless, wanted[0])
         )
         assert sold.pop() == Rejected(Reason.MISSING_DELIVERY)
-        assert all(isinstance(each, Sold) and not each.replayed for each in sold)
+        assert all(
+            isinstance(each, PurchaseResult) and not each.replayed for each in sold
+        )

@@ -7,8 +7,8 @@ from chandlery.central_baseline.db.database import (
     DatabaseUnavailable,
     OutcomeUnknown,
     Overloaded,
-    PremiseFailed,
-    outcome_of,
+    StaleReadError,
+    translate_database_error,
 )
 
 
@@ -29,17 +29,19 @@ from chandlery.central_baseline.db.database import (
         (TimeoutError(), OutcomeUnknown),
     ],
 )
-def test_each_failure_has_one_meaning(
+def test_each_database_error_maps_to_one_write_outcome(
     error: Exception, outcome: type[Exception]
 ) -> None:
-    assert type(outcome_of(error)) is outcome
+    assert type(translate_database_error(error)) is outcome
 
 
-def test_a_failed_premise_is_decided_again() -> None:
+def test_sqlstate_sh001_maps_to_stale_read_error() -> None:
     error = asyncpg.PostgresError("price has changed")
     error.sqlstate = "SH001"
-    assert type(outcome_of(error)) is PremiseFailed
+    assert type(translate_database_error(error)) is StaleReadError
 
 
-def test_our_own_mistakes_are_not_explained_away() -> None:
-    assert outcome_of(asyncpg.UndefinedColumnError("no such column")) is None
+def test_sql_programming_error_is_not_translated() -> None:
+    assert (
+        translate_database_error(asyncpg.UndefinedColumnError("no such column")) is None
+    )

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from chandlery.central_baseline.db.database import Pool, urgent
+from chandlery.central_baseline.db.database import ConnectionPool, pool_priority
 
 PATIENCE_S = 0.05
 
@@ -47,8 +47,10 @@ def exchange() -> Exchange:
     return Exchange()
 
 
-async def test_the_last_one_used_is_lent_again(exchange: Exchange) -> None:
-    pool = Pool(exchange.connect, 3)
+async def test_pool_reuses_the_most_recently_released_connection(
+    exchange: Exchange,
+) -> None:
+    pool = ConnectionPool(exchange.connect, 3)
     first, second = await pool.acquire(PATIENCE_S), await pool.acquire(PATIENCE_S)
     pool.release(first)
     pool.release(second)
@@ -56,8 +58,10 @@ async def test_the_last_one_used_is_lent_again(exchange: Exchange) -> None:
     assert len(exchange.made) == 2
 
 
-async def test_a_closed_one_is_replaced_whenever_it_closed(exchange: Exchange) -> None:
-    pool = Pool(exchange.connect, 1)
+async def test_pool_replaces_connections_closed_while_in_use_or_idle(
+    exchange: Exchange,
+) -> None:
+    pool = ConnectionPool(exchange.connect, 1)
     lent = await pool.acquire(PATIENCE_S)
     lent.terminate()
     pool.release(lent)
@@ -69,10 +73,10 @@ async def test_a_closed_one_is_replaced_whenever_it_closed(exchange: Exchange) -
     assert len(exchange.made) == 3
 
 
-async def test_no_more_than_so_many_and_no_longer_wait_than_told(
+async def test_pool_enforces_its_size_limit_and_acquire_timeout(
     exchange: Exchange,
 ) -> None:
-    pool = Pool(exchange.connect, 2)
+    pool = ConnectionPool(exchange.connect, 2)
     lent = [await pool.acquire(PATIENCE_S) for _ in range(2)]
     with pytest.raises(TimeoutError):
         await pool.acquire(PATIENCE_S)
@@ -83,8 +87,8 @@ async def test_no_more_than_so_many_and_no_longer_wait_than_told(
     assert len(exchange.made) == 2
 
 
-async def test_a_failure_to_connect_gives_the_slot_back(exchange: Exchange) -> None:
-    pool = Pool(exchange.connect, 1)
+async def test_failed_connect_releases_its_pool_slot(exchange: Exchange) -> None:
+    pool = ConnectionPool(exchange.connect, 1)
     exchange.broken = True
     for _ in range(3):
         with pytest.raises(ConnectionRefusedError):
@@ -93,8 +97,8 @@ async def test_a_failure_to_connect_gives_the_slot_back(exchange: Exchange) -> N
     assert not (await pool.acquire(PATIENCE_S)).is_closed()
 
 
-async def test_who_gives_up_waiting_takes_no_slot_along(exchange: Exchange) -> None:
-    pool = Pool(exchange.connect, 1)
+async def test_cancelled_waiters_do_not_leak_pool_slots(exchange: Exchange) -> None:
+    pool = ConnectionPool(exchange.connect, 1)
     lent = await pool.acquire(PATIENCE_S)
     waiters = [asyncio.create_task(pool.acquire(20)) for _ in range(3)]
     await asyncio.sleep(0)
@@ -106,8 +110,8 @@ async def test_who_gives_up_waiting_takes_no_slot_along(exchange: Exchange) -> N
     assert await pool.acquire(PATIENCE_S) is lent
 
 
-async def test_closing_waits_for_what_is_lent(exchange: Exchange) -> None:
-    pool = Pool(exchange.connect, 2)
+async def test_pool_close_waits_for_connections_in_use(exchange: Exchange) -> None:
+    pool = ConnectionPool(exchange.connect, 2)
     lent = await pool.acquire(PATIENCE_S)
     closing = asyncio.create_task(pool.close())
     await asyncio.sleep(0)
@@ -117,8 +121,10 @@ async def test_closing_waits_for_what_is_lent(exchange: Exchange) -> None:
     assert lent.is_closed()
 
 
-async def test_terminating_ends_the_lent_ones_too(exchange: Exchange) -> None:
-    pool = Pool(exchange.connect, 2)
+async def test_pool_terminate_closes_idle_and_in_use_connections(
+    exchange: Exchange,
+) -> None:
+    pool = ConnectionPool(exchange.connect, 2)
     lent, idle = await pool.acquire(PATIENCE_S), await pool.acquire(PATIENCE_S)
     pool.release(idle)
     pool.terminate()
@@ -129,7 +135,7 @@ async def test_terminating_ends_the_lent_ones_too(exchange: Exchange) -> None:
 async def test_an_urgent_statement_gets_the_next_free_connection(
     exchange: Exchange,
 ) -> None:
-    pool, served = Pool(exchange.connect, 1), []
+    pool, served = ConnectionPool(exchange.connect, 1), []
 
     async def use(name: str) -> None:
         line = await pool.acquire(3600)
@@ -138,7 +144,7 @@ async def test_an_urgent_statement_gets_the_next_free_connection(
 
     held = await pool.acquire(3600)
     waiting = [asyncio.create_task(use(name)) for name in ("first", "gone", "second")]
-    with urgent():
+    with pool_priority():
         waiting.append(asyncio.create_task(use("urgent")))
     await asyncio.sleep(0)
     waiting[1].cancel()
@@ -150,7 +156,7 @@ async def test_an_urgent_statement_gets_the_next_free_connection(
 async def test_a_slot_granted_to_a_cancelled_waiter_is_not_lost(
     exchange: Exchange,
 ) -> None:
-    pool = Pool(exchange.connect, 1)
+    pool = ConnectionPool(exchange.connect, 1)
     held = await pool.acquire(3600)
     waiter = asyncio.create_task(pool.acquire(3600))
     await asyncio.sleep(0)

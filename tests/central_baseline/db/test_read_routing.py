@@ -6,10 +6,10 @@ import pytest
 
 from chandlery.central_baseline.db import database
 from chandlery.central_baseline.db.database import (
-    STALE_S,
+    MAX_STALENESS_S,
     Database,
+    FallbackReader,
     ReadRouter,
-    WithFallback,
 )
 from tests.central_baseline.db.nodes import Node
 
@@ -45,157 +45,171 @@ def primary() -> Node:
 
 def chosen(reads: ReadRouter, account: int) -> Database:
     """Return the replica that serves the account's reads."""
-    found = reads.reader(account)
-    assert isinstance(found, WithFallback)
-    return found.first
+    found = reads.choose_reader(account)
+    assert isinstance(found, FallbackReader)
+    return found.preferred
 
 
 async def test_without_replicas_all_reads_go_to_the_primary(primary: Node) -> None:
-    assert ReadRouter(primary).reader(7) is primary
+    assert ReadRouter(primary).choose_reader(7) is primary
 
 
-async def test_a_replica_serves_once_it_was_seen_to_follow(primary: Node) -> None:
+async def test_replica_serves_reads_after_health_checks_show_it_caught_up(
+    primary: Node,
+) -> None:
     reads = ReadRouter(primary, [Node(100)])
-    assert reads.reader(7) is primary
-    await reads.look()  # This poll records the primary's position.
-    assert reads.reader(7) is primary
-    await reads.look()  # This poll sees that the replica has caught up.
-    assert isinstance(reads.reader(7), WithFallback)
+    assert reads.choose_reader(7) is primary
+    await reads.check_replicas()  # This poll records the primary's position.
+    assert reads.choose_reader(7) is primary
+    await reads.check_replicas()  # This poll sees that the replica has caught up.
+    assert isinstance(reads.choose_reader(7), FallbackReader)
 
 
-async def test_a_replica_that_falls_behind_leaves_the_rotation(primary: Node) -> None:
+async def test_lagging_replica_is_removed_from_read_rotation(primary: Node) -> None:
     replica = Node(100)
     reads = ReadRouter(primary, [replica])
-    await reads.look()
-    await reads.look()
+    await reads.check_replicas()
+    await reads.check_replicas()
     primary.position = 200
-    await reads.look()  # records 200; until now, 100 was enough
-    assert isinstance(reads.reader(7), WithFallback)
-    await reads.look()
-    assert reads.reader(7) is primary
+    await reads.check_replicas()  # records 200; until now, 100 was enough
+    assert isinstance(reads.choose_reader(7), FallbackReader)
+    await reads.check_replicas()
+    assert reads.choose_reader(7) is primary
 
 
-async def test_a_primary_among_the_replicas_is_none_of_them(primary: Node) -> None:
+async def test_primary_in_the_replica_list_is_not_used_as_replica(
+    primary: Node,
+) -> None:
     reads = ReadRouter(primary, [Node(100, standby=False)])
-    await reads.look()
-    await reads.look()
-    assert reads.reader(7) is primary
+    await reads.check_replicas()
+    await reads.check_replicas()
+    assert reads.choose_reader(7) is primary
 
 
-async def test_whoever_wrote_reads_from_the_primary(primary: Node) -> None:
+async def test_account_that_recently_wrote_reads_from_the_primary(
+    primary: Node,
+) -> None:
     reads = ReadRouter(primary, [Node(100)])
-    await reads.look()
-    await reads.look()
-    reads.wrote(7)
-    assert reads.reader(7) is primary
-    assert isinstance(reads.reader(8), WithFallback)
+    await reads.check_replicas()
+    await reads.check_replicas()
+    reads.record_write(7)
+    assert reads.choose_reader(7) is primary
+    assert isinstance(reads.choose_reader(8), FallbackReader)
     # A write that the client reports from another server also counts.
-    assert reads.reader(8, written_ago_s=STALE_S / 2) is primary
-    assert isinstance(reads.reader(8, written_ago_s=STALE_S * 2), WithFallback)
+    assert reads.choose_reader(8, written_ago_s=MAX_STALENESS_S / 2) is primary
+    assert isinstance(
+        reads.choose_reader(8, written_ago_s=MAX_STALENESS_S * 2), FallbackReader
+    )
 
 
-async def test_what_was_seen_counts_for_a_moment_only(
+async def test_replica_is_not_read_after_its_freshness_check_expires(
     primary: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reads = ReadRouter(primary, [Node(100)])
-    monkeypatch.setattr(database, "FRESH_S", 0.0)
-    await reads.look()
-    await reads.look()
-    assert reads.reader(7) is primary
+    monkeypatch.setattr(database, "REPLICA_FRESHNESS_S", 0.0)
+    await reads.check_replicas()
+    await reads.check_replicas()
+    assert reads.choose_reader(7) is primary
 
 
-async def test_in_an_election_replicas_answer_for_a_while(
+async def test_replicas_serve_reads_for_a_limited_time_during_election(
     primary: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reads = ReadRouter(primary, [Node(100)])
-    await reads.look()
+    await reads.check_replicas()
     primary.position = None
-    await reads.look()
-    assert isinstance(reads.reader(7), WithFallback)
-    monkeypatch.setattr(database, "ELECTION_S", 0.0)
-    await reads.look()
-    assert reads.reader(7) is primary
+    await reads.check_replicas()
+    assert isinstance(reads.choose_reader(7), FallbackReader)
+    monkeypatch.setattr(database, "ELECTION_TIMEOUT_S", 0.0)
+    await reads.check_replicas()
+    assert reads.choose_reader(7) is primary
 
 
-async def test_in_an_election_who_has_replayed_the_most_answers(primary: Node) -> None:
+async def test_most_advanced_replica_serves_reads_during_election(
+    primary: Node,
+) -> None:
     """A write acknowledged just before the failure may be on only one replica."""
     behind, ahead, returned = Node(100), Node(100), Node(None)
     reads = ReadRouter(primary, [behind, ahead, returned])
-    await reads.look()
-    await reads.look()
+    await reads.check_replicas()
+    await reads.check_replicas()
     primary.position = None
     ahead.position = 104
     # The failed primary returns as a standby, and its WAL may have diverged.
     returned.position = 190
-    await reads.look()
+    await reads.check_replicas()
     for account in range(4):
         assert chosen(reads, account) is ahead
     behind.position = 104
-    await reads.look()
+    await reads.check_replicas()
     assert {chosen(reads, account) for account in range(4)} == {behind, ahead}
 
 
-async def test_a_replica_that_fails_is_passed_over(primary: Node) -> None:
+async def test_failed_replica_read_falls_back_to_the_primary(primary: Node) -> None:
     dead = Node(None)
-    either = WithFallback(dead, primary)
+    either = FallbackReader(dead, primary)
     assert (await either.read_row("SELECT 1")) is not None
     assert (dead.asked, primary.asked) == (1, 1)
 
 
-async def test_the_newest_is_the_primary_s_and_in_an_election_a_replica_s(
+async def test_freshest_reader_uses_a_replica_only_when_the_primary_fails(
     primary: Node,
 ) -> None:
     replica = Node(100)
     reads = ReadRouter(primary, [replica])
-    assert reads.newest() is primary
-    await reads.look()
-    await reads.look()
+    assert reads.freshest_reader() is primary
+    await reads.check_replicas()
+    await reads.check_replicas()
     before = replica.asked
-    assert await reads.newest().read_row("SELECT 1") is not None
+    assert await reads.freshest_reader().read_row("SELECT 1") is not None
     assert replica.asked == before
     primary.position = None
-    assert await reads.newest().read_row("SELECT 1") is not None
+    assert await reads.freshest_reader().read_row("SELECT 1") is not None
     assert replica.asked == before + 1
 
 
-async def test_an_account_keeps_its_replica(primary: Node) -> None:
+async def test_account_always_reads_from_the_same_replica(primary: Node) -> None:
     reads = ReadRouter(primary, [Node(100), Node(100)])
-    await reads.look()
-    await reads.look()
+    await reads.check_replicas()
+    await reads.check_replicas()
     assert len({chosen(reads, 7) for _ in range(5)}) == 1
 
 
-async def test_the_last_resort_is_who_has_all_that_the_primary_was_seen_to_write(
+async def test_fallback_nodes_must_have_reached_the_last_primary_position(
     primary: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     behind, has_all, returned = Node(99), Node(100), Node(None)
     reads = ReadRouter(primary, [behind, has_all, returned])
     primary.position = None
-    await reads.look()  # No primary was seen yet, so the latest position is unknown.
-    assert (reads.last_resort(), reads.is_dark) == ([], True)
+    await (
+        reads.check_replicas()
+    )  # No primary was seen yet, so the latest position is unknown.
+    assert (reads.fallback_nodes(), reads.has_no_readable_node) == ([], True)
     primary.position = 100
-    await reads.look()
-    assert (reads.last_resort(), reads.is_dark) == ([], False)
+    await reads.check_replicas()
+    assert (reads.fallback_nodes(), reads.has_no_readable_node) == ([], False)
     primary.position = None
     returned.position = 190
-    monkeypatch.setattr(database, "ELECTION_S", 0.0)
-    await reads.look()
-    assert reads.is_dark  # for orders, and once the election period is over
-    assert reads.last_resort() == [returned, has_all]
-    monkeypatch.setattr(database, "LAST_RESORT_S", 0.0)
-    assert reads.last_resort() == []
+    monkeypatch.setattr(database, "ELECTION_TIMEOUT_S", 0.0)
+    await reads.check_replicas()
+    assert (
+        reads.has_no_readable_node
+    )  # for orders, and once the election period is over
+    assert reads.fallback_nodes() == [returned, has_all]
+    monkeypatch.setattr(database, "MAX_FALLBACK_AGE_S", 0.0)
+    assert reads.fallback_nodes() == []
 
 
-async def test_a_primary_that_comes_back_late_finds_no_replica_in_rotation(
+async def test_replicas_are_out_of_rotation_after_a_long_primary_outage(
     primary: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A replica's old replay position says nothing about whether it is current."""
     reads = ReadRouter(primary, [Node(100)])
-    await reads.look()
-    await reads.look()
-    monkeypatch.setattr(database, "ELECTION_S", 0.0)
-    await reads.look()
-    assert reads.reader(7) is primary
+    await reads.check_replicas()
+    await reads.check_replicas()
+    monkeypatch.setattr(database, "ELECTION_TIMEOUT_S", 0.0)
+    await reads.check_replicas()
+    assert reads.choose_reader(7) is primary
 
 
 class Far(Node):
@@ -212,17 +226,17 @@ class Far(Node):
         return rows
 
 
-async def test_a_replica_in_another_place_is_read_only_without_a_primary(
+async def test_remote_replica_is_only_a_fallback_for_the_primary(
     primary: Node, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(database, "LATENCY_SAMPLES", 1)
     far, near = Far(100, clock), Node(100)
     reads = ReadRouter(primary, [far, near])
-    await reads.look()
-    await reads.look()
+    await reads.check_replicas()
+    await reads.check_replicas()
     assert {chosen(reads, account) for account in range(1, 9)} == {near}
     near.position = None
-    await reads.look()
-    found = reads.reader(7)
-    assert isinstance(found, WithFallback)
-    assert (found.first, found.second) == (primary, far)
+    await reads.check_replicas()
+    found = reads.choose_reader(7)
+    assert isinstance(found, FallbackReader)
+    assert (found.preferred, found.fallback) == (primary, far)

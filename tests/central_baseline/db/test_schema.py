@@ -16,14 +16,14 @@ from chandlery.central_baseline.db.catalogue import read_catalogue
 from chandlery.central_baseline.db.database import Database, DatabaseUnavailable
 from chandlery.central_baseline.db.migrations import (
     Migration,
-    is_behind,
+    has_pending_migrations,
     known_migrations,
     migrate,
-    plan,
+    pending_migrations,
 )
 from chandlery.central_baseline.db.orders import Purchase
 from chandlery.central_baseline.errors import RefusedError
-from chandlery.central_baseline.shop.selling import decide
+from chandlery.central_baseline.shop.selling import validate_purchase
 from chandlery.shop_contract.rules import Design, OrderRequest, default_catalogue
 from tests.central_baseline.client import Client, no_database
 from tests.central_baseline.web_shop import superuser_dsn
@@ -44,32 +44,34 @@ def test_migrations_are_numbered_without_gaps() -> None:
     assert [m.version for m in known] == list(range(1, len(known) + 1))
 
 
-def test_a_database_of_a_newer_program_is_refused() -> None:
+def test_schema_from_a_newer_release_is_rejected() -> None:
     row = {"version": 9999, "name": "9999_later.sql", "sha256": ""}
     with pytest.raises(RefusedError, match="newer program"):
-        plan(known_migrations(), [row])
+        pending_migrations(known_migrations(), [row])
 
 
-def test_a_migration_that_was_edited_is_refused() -> None:
+def test_applied_migration_with_changed_checksum_is_rejected() -> None:
     known = [Migration(1, "0001_shop.sql", "SELECT 1")]
     applied = [{"version": 1, "name": "0001_shop.sql", "sha256": "other"}]
     with pytest.raises(RefusedError, match="differs from"):
-        plan(known, applied)
+        pending_migrations(known, applied)
     same = hashlib.sha256(b"SELECT 1").hexdigest()
-    assert plan(known, [{**applied[0], "sha256": same}]) == []
+    assert pending_migrations(known, [{**applied[0], "sha256": same}]) == []
 
 
-async def test_readers_are_shown_the_schema_that_there_is(shop: Client) -> None:
+async def test_checked_in_schema_dump_matches_the_migrated_database(
+    shop: Client,
+) -> None:
     """If this fails after a new migration, run `python -m tools.schema`."""
     assert CURRENT.read_text() == dumped(shop.rung.folder)
 
 
-async def test_migrating_again_does_nothing(shop: Client) -> None:
+async def test_second_migration_run_applies_no_migrations(shop: Client) -> None:
     dsn = superuser_dsn(shop.rung.layout, shop.rung.admin["dsn"])
     assert await migrate(dsn) == 0
 
 
-async def test_an_older_schema_is_told_from_none_and_from_no_answer(
+async def test_outdated_schema_is_distinguished_from_missing_or_unreachable(
     shop: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """New app servers accept no customers until the schema has their version."""
@@ -80,16 +82,18 @@ async def test_an_older_schema_is_told_from_none_and_from_no_answer(
     )
     bare = Database(f"{dsn.rpartition('/')[0]}/postgres", 1, "test")
     none = Database(f"{dsn.rpartition('/')[0]}/no_such_database", 1, "test")
-    assert [await is_behind(d) for d in (there, nowhere)] == [False, False]
-    assert [await is_behind(d) for d in (bare, none)] == [True, True]
+    assert [await has_pending_migrations(d) for d in (there, nowhere)] == [False, False]
+    assert [await has_pending_migrations(d) for d in (bare, none)] == [True, True]
     newer = [*known_migrations(), Migration(9999, "9999_later.sql", "")]
     monkeypatch.setattr(migrations, "known_migrations", lambda: newer)
-    assert await is_behind(there)
+    assert await has_pending_migrations(there)
     for database in (there, bare):
         await database.close()
 
 
-async def test_nobody_sees_half_a_shop(shop: Client, owner: asyncpg.Connection) -> None:
+async def test_readers_never_see_a_partially_installed_shop(
+    shop: Client, owner: asyncpg.Connection
+) -> None:
     """App servers start before the database is set up, and would exit if they read a
     partially created shop.
     """
@@ -134,7 +138,7 @@ async def older(
     await database.close()
 
 
-async def test_an_older_shop_keeps_its_orders_and_sells_on(
+async def test_migration_keeps_existing_orders_and_allows_new_ones(
     older: tuple[str, Database],
 ) -> None:
     dsn, database = older
@@ -146,21 +150,21 @@ async def test_an_older_shop_keeps_its_orders_and_sells_on(
     ]
     bought = []
     for request in requests:
-        seen = await orders.snapshot(
+        seen = await orders.read_purchase_snapshot(
             database, buyer[0]["id"], request.reference, request.design
         )
         alice = Account(buyer[0]["id"], "alice", frozenset())
-        decided = decide(alice, request, None, seen)
+        decided = validate_purchase(alice, request, None, seen)
         assert isinstance(decided, Purchase)
         bought.append(decided)
-    before = await orders.place(database, bought[0])
+    before = await orders.insert_purchase(database, bought[0])
     assert await migrate(dsn) > 0
-    assert await orders.read_one(database, before.id) == before
-    assert None not in await orders.place_together(database, bought[1:])
-    assert len(await orders.page_of_account(database, alice.id, 0, 9)) == 3
+    assert await orders.read_order(database, before.id) == before
+    assert None not in await orders.insert_purchases(database, bought[1:])
+    assert len(await orders.read_account_page(database, alice.id, 0, 9)) == 3
 
 
-async def test_an_older_shop_with_nina_and_with_Nina_keeps_both(
+async def test_migration_keeps_accounts_whose_names_differ_only_in_case(
     older: tuple[str, Database],
 ) -> None:
     dsn, database = older
@@ -170,7 +174,7 @@ async def test_an_older_shop_with_nina_and_with_Nina_keeps_both(
     await migrate(dsn)
 
     async def hash_of(typed: str) -> str | None:
-        found = await accounts.by_name(database, typed)
+        found = await accounts.find_by_name(database, typed)
         return found[1] if found else None
 
     for typed, found in {
@@ -183,7 +187,7 @@ async def test_an_older_shop_with_nina_and_with_Nina_keeps_both(
     }.items():
         assert await hash_of(typed) == found, typed
     for taken in ("nINA", "Zoe", "TILL", "till"):
-        with pytest.raises(accounts.NameTaken):
+        with pytest.raises(accounts.NameTakenError):
             await accounts.register(database, taken, "hash")
 
 
@@ -197,7 +201,7 @@ async def test_an_older_shop_with_nina_and_with_Nina_keeps_both(
         "UPDATE accounts SET roles = ARRAY['king']",
     ],
 )
-async def test_impossible_states_cannot_be_written(
+async def test_check_constraints_reject_invalid_rows(
     shop: Client, owner: asyncpg.Connection, statement: str
 ) -> None:
     await shop.buy((await shop.provision())[0])
@@ -205,7 +209,7 @@ async def test_impossible_states_cannot_be_written(
         await owner.execute(statement)
 
 
-async def test_the_auditor_reads_books_and_no_secrets(shop: Client) -> None:
+async def test_auditor_can_read_orders_but_not_secrets_or_delete(shop: Client) -> None:
     await shop.buy((await shop.provision())[0])
     connection = await asyncpg.connect(shop.rung.admin["dsn"])
     try:
@@ -221,7 +225,7 @@ async def test_the_auditor_reads_books_and_no_secrets(shop: Client) -> None:
         await connection.close()
 
 
-async def test_durability_is_on_and_nobody_is_trusted(
+async def test_postgres_has_durability_enabled_and_requires_passwords(
     shop: Client, owner: asyncpg.Connection
 ) -> None:
     for name in ("fsync", "synchronous_commit", "full_page_writes", "data_checksums"):

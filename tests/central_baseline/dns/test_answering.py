@@ -7,7 +7,11 @@ from typing import Any
 import pytest
 from dnslib import CLASS, EDNS0, OPCODE, QTYPE, RCODE, DNSRecord, EDNSOption
 
-from chandlery.central_baseline.dns import Conversations, Health, reply_to
+from chandlery.central_baseline.dns import (
+    EdgeHealthChecker,
+    TcpDnsServer,
+    build_response,
+)
 from tests.central_baseline.dns.test_zone import ALL, ZONE
 
 SUBNET = 8
@@ -24,14 +28,14 @@ def asked(
     question = DNSRecord.question(name, kind)
     if options is not None:
         question.add_ar(EDNS0(udp_len=1232, opts=list(options), **edns))
-    packed = reply_to(ZONE, question.pack(), "127.2.0.1", ALL)
+    packed = build_response(ZONE, question.pack(), "127.2.0.1", ALL)
     assert packed is not None
     return DNSRecord.parse(packed)
 
 
-def test_a_question_is_answered_with_authority_and_a_short_life() -> None:
+def test_dns_answer_is_authoritative_with_a_short_ttl() -> None:
     question = DNSRecord.question("SHOP.test", "A")
-    packed = reply_to(ZONE, question.pack(), "127.2.0.1", ALL)
+    packed = build_response(ZONE, question.pack(), "127.2.0.1", ALL)
     assert packed is not None
     reply = DNSRecord.parse(packed)
     assert (reply.header.id, reply.header.aa, reply.header.ra) == (
@@ -42,11 +46,15 @@ def test_a_question_is_answered_with_authority_and_a_short_life() -> None:
     assert [(str(r.rdata), r.ttl) for r in reply.rr] == [("127.0.1.2", 1)]
 
 
-def test_other_names_are_refused_and_other_types_are_empty() -> None:
-    other = reply_to(ZONE, DNSRecord.question("example.org").pack(), "127.1.0.1", ALL)
+def test_foreign_names_are_refused_and_other_record_types_are_empty() -> None:
+    other = build_response(
+        ZONE, DNSRecord.question("example.org").pack(), "127.1.0.1", ALL
+    )
     assert other is not None
     assert DNSRecord.parse(other).header.rcode == RCODE.REFUSED
-    mail = reply_to(ZONE, DNSRecord.question("shop.test", "MX").pack(), "::1", ALL)
+    mail = build_response(
+        ZONE, DNSRecord.question("shop.test", "MX").pack(), "::1", ALL
+    )
     assert mail is not None
     parsed = DNSRecord.parse(mail)
     assert (parsed.header.rcode, parsed.rr) == (RCODE.NOERROR, [])
@@ -54,13 +62,13 @@ def test_other_names_are_refused_and_other_types_are_empty() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"\x00", b"x" * 500, b"\xff" * 12])
-def test_what_is_no_question_is_dropped(data: bytes) -> None:
-    assert reply_to(ZONE, data, "127.1.0.1", ALL) is None
+def test_malformed_dns_message_gets_no_response(data: bytes) -> None:
+    assert build_response(ZONE, data, "127.1.0.1", ALL) is None
 
 
-def test_an_answer_is_not_answered() -> None:
+def test_incoming_dns_response_gets_no_reply() -> None:
     answer = DNSRecord.question("shop.test").reply()
-    assert reply_to(ZONE, answer.pack(), "127.1.0.1", ALL) is None
+    assert build_response(ZONE, answer.pack(), "127.1.0.1", ALL) is None
 
 
 @pytest.mark.parametrize(
@@ -72,7 +80,7 @@ def test_an_answer_is_not_answered() -> None:
         ("myshop.test", "A", (RCODE.REFUSED, 0, 0)),
     ],
 )
-def test_a_no_says_how_long_it_holds(
+def test_negative_dns_response_includes_soa_with_ttl(
     name: str, kind: str, told: tuple[int, int, int]
 ) -> None:
     """RFC 2308, section 3: the SOA in the authority section gives the negative TTL."""
@@ -83,7 +91,7 @@ def test_a_no_says_how_long_it_holds(
         assert record.ttl == record.rdata.times[4] > 0
 
 
-def test_edns_is_answered_to_who_speaks_it() -> None:
+def test_response_includes_edns_only_if_the_query_did() -> None:
     """See RFC 6891, sections 6.1.1 and 6.1.3."""
     assert asked().ar == []
     [extension] = asked(options=[]).ar
@@ -101,7 +109,7 @@ def test_edns_is_answered_to_who_speaks_it() -> None:
         ("0001 00 00", "127.0.1.2", 0),  # no subnet, so the resolver's address decides
     ],
 )
-def test_the_customer_s_network_decides_not_the_resolver_s(
+def test_edns_client_subnet_overrides_the_resolver_address(
     subnet: str, host: str, scope: int
 ) -> None:
     """RFC 7871, section 7.2.1: the response echoes the subnet and states its scope."""
@@ -115,7 +123,7 @@ def test_the_customer_s_network_decides_not_the_resolver_s(
     )
 
 
-def test_dnssec_is_asked_for_in_vain_but_repeated() -> None:
+def test_response_echoes_the_dnssec_ok_bit() -> None:
     """RFC 3225, section 3: the response echoes the DO bit."""
     assert [asked(options=[], flags=f).ar[0].ttl for f in ("", "do")] == [0, 0x8000]
 
@@ -128,13 +136,13 @@ def test_dnssec_is_asked_for_in_vain_but_repeated() -> None:
         ({"qclass": CLASS.CH}, RCODE.REFUSED),
     ],
 )
-def test_what_is_no_query_of_the_internet_gets_no_address(
+def test_unsupported_opcode_or_class_returns_an_error_code(
     changes: dict[str, int], code: int
 ) -> None:
     question = DNSRecord.question("shop.test")
     question.header.opcode = changes.get("opcode", OPCODE.QUERY)
     question.q.qclass = changes.get("qclass", CLASS.IN)
-    packed = reply_to(ZONE, question.pack(), "127.1.0.1", ALL)
+    packed = build_response(ZONE, question.pack(), "127.1.0.1", ALL)
     assert packed is not None
     reply = DNSRecord.parse(packed)
     assert (reply.header.rcode, reply.header.aa, reply.rr) == (code, 0, [])
@@ -143,14 +151,14 @@ def test_what_is_no_query_of_the_internet_gets_no_address(
 @pytest.mark.parametrize(
     "subnet", ["0001", "0001 18 00 7f", "0003 08 00 7f", "0001 0f 00 7f01"]
 )
-def test_a_network_that_is_none_is_a_format_error(subnet: str) -> None:
+def test_malformed_client_subnet_returns_formerr(subnet: str) -> None:
     reply = asked(options=[EDNSOption(SUBNET, bytes.fromhex(subnet))])
     assert (reply.header.rcode, reply.rr) == (RCODE.FORMERR, [])
 
 
-async def test_several_questions_are_answered_on_one_connection() -> None:
+async def test_several_dns_queries_are_answered_on_one_tcp_connection() -> None:
     """RFC 7766: each message is prefixed with its length."""
-    conversations = Conversations(ZONE, Health(ZONE))
+    conversations = TcpDnsServer(ZONE, EdgeHealthChecker(ZONE))
     listener = await asyncio.start_server(conversations.serve, "127.0.0.1", 0)
     reader, writer = await asyncio.open_connection(*listener.sockets[0].getsockname())
     questions = [DNSRecord.question("shop.test", kind) for kind in ("A", "MX")]

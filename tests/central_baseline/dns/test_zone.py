@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 
 from chandlery.central_baseline.dns import (
-    Edge,
+    EdgeAddress,
     ZoneSettings,
-    answer_for,
+    choose_answer_address,
+    client_region,
     main,
-    region_of,
-    settings_document,
-    settings_from,
+    parse_zone_settings,
+    settings_to_json,
 )
 from chandlery.central_baseline.errors import UsageError
 
@@ -23,9 +23,9 @@ ZONE = ZoneSettings(
     host="127.0.0.1",
     port=5300,
     edges=(
-        Edge("eu", "127.0.1.1", 80),
-        Edge("us", "127.0.1.2", 80),
-        Edge("ap", "127.0.1.3", 80),
+        EdgeAddress("eu", "127.0.1.1", 80),
+        EdgeAddress("us", "127.0.1.2", 80),
+        EdgeAddress("ap", "127.0.1.3", 80),
     ),
     networks={"127.1.0.0/16": "eu", "127.2.0.0/16": "us", "127.2.9.0/24": "ap"},
     distances={
@@ -50,8 +50,10 @@ ALL = {"eu", "us", "ap"}
         ("nonsense", "eu"),
     ],
 )
-def test_a_region_is_the_narrowest_network_s(address: str, region: str) -> None:
-    assert region_of(ZONE, address) == region
+def test_client_region_is_chosen_by_longest_prefix_match(
+    address: str, region: str
+) -> None:
+    assert client_region(ZONE, address) == region
 
 
 @pytest.mark.parametrize(
@@ -63,31 +65,33 @@ def test_a_region_is_the_narrowest_network_s(address: str, region: str) -> None:
         (set(), "127.0.0.1"),  # With all edges down, the origin is used.
     ],
 )
-def test_the_nearest_healthy_edge_is_answered(healthy: set[str], host: str) -> None:
-    assert answer_for(ZONE, "127.2.9.5", healthy) == host
+def test_dns_returns_the_nearest_healthy_edge(healthy: set[str], host: str) -> None:
+    assert choose_answer_address(ZONE, "127.2.9.5", healthy) == host
 
 
-def test_ten_thousand_networks_cost_no_more_than_their_lengths() -> None:
+def test_ten_thousand_networks_are_indexed_by_prefix_length() -> None:
     networks = {f"10.{n // 250}.{n % 250}.0/24": "us" for n in range(10_000)}
     zone = replace(
         ZONE, networks={"10.0.0.0/8": "ap", "2001:db8::/32": "eu", **networks}
     )
-    assert [length for length, _ in zone.by_length[4]] == [24, 8]
-    found = [region_of(zone, at) for at in ("10.39.9.9", "10.200.0.1", "2001:db8::1")]
+    assert [length for length, _ in zone.networks_by_prefix_length[4]] == [24, 8]
+    found = [
+        client_region(zone, at) for at in ("10.39.9.9", "10.200.0.1", "2001:db8::1")
+    ]
     assert found == ["us", "ap", "eu"]
 
 
-def test_a_shopper_on_a_socket_for_both_protocols_has_the_same_region() -> None:
-    assert region_of(ZONE, "::ffff:127.2.0.5") == "us"
+def test_ipv4_mapped_address_has_the_region_of_its_ipv4_address() -> None:
+    assert client_region(ZONE, "::ffff:127.2.0.5") == "us"
 
 
-def test_settings_survive_their_file() -> None:
-    assert settings_from(settings_document(ZONE)) == ZONE
+def test_zone_settings_round_trip_through_json() -> None:
+    assert parse_zone_settings(settings_to_json(ZONE)) == ZONE
 
 
 def written(path: str, value: object) -> dict[str, Any]:
     """Return the settings document with the value at `path` replaced."""
-    document: dict[str, Any] = json.loads(json.dumps(settings_document(ZONE)))
+    document: dict[str, Any] = json.loads(json.dumps(settings_to_json(ZONE)))
     *outer, last = path.split(" ")
     table: Any = document
     for name in outer:
@@ -96,14 +100,14 @@ def written(path: str, value: object) -> dict[str, Any]:
     return document
 
 
-def test_a_network_may_be_written_by_an_address_in_it() -> None:
-    zone = settings_from(written("networks 203.0.113.1/24", "us"))
-    assert region_of(zone, "203.0.113.77") == "us"
+def test_client_network_may_be_written_with_host_bits() -> None:
+    zone = parse_zone_settings(written("networks 203.0.113.1/24", "us"))
+    assert client_region(zone, "203.0.113.77") == "us"
 
 
 @pytest.mark.parametrize("name", ["Shop.Test.", " shop.test "])
-def test_the_name_is_answered_however_it_is_written(name: str) -> None:
-    assert settings_from(written("name", name)).name == "shop.test"
+def test_domain_name_in_zone_settings_is_normalized(name: str) -> None:
+    assert parse_zone_settings(written("name", name)).name == "shop.test"
 
 
 @pytest.mark.parametrize(
@@ -129,11 +133,11 @@ def test_the_name_is_answered_however_it_is_written(name: str) -> None:
         ("name", "", "the shop's name"),
     ],
 )
-def test_what_would_leave_shoppers_without_an_answer_is_refused(
+def test_invalid_zone_settings_raise_usage_error(
     path: str, value: object, told: str
 ) -> None:
     with pytest.raises(UsageError, match=told):
-        settings_from(written(path, value))
+        parse_zone_settings(written(path, value))
 
 
 @pytest.mark.parametrize(
@@ -141,7 +145,7 @@ def test_what_would_leave_shoppers_without_an_answer_is_refused(
     [(b"[" * 100_000, "zone.json"), (b"{}", "zone.json: the zone: the field 'name'")],
     ids=["nested", "empty"],
 )
-def test_a_server_without_settings_does_not_start(
+def test_name_server_exits_with_code_2_on_invalid_settings_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], content: bytes, told: str
 ) -> None:
     path = tmp_path / "zone.json"

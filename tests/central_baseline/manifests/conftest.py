@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from chandlery.central_baseline.manifests.blueprint import (
+    build_manifest_options,
     compose_addresses,
-    options_for,
 )
 from chandlery.central_baseline.manifests.writing import write_manifests
 from chandlery.central_baseline.rungs import RUNGS
@@ -21,7 +21,7 @@ ADDRESSES = {
 
 
 def write(rung: str, form: str, folder: Path) -> Path:
-    options = options_for(rung)
+    options = build_manifest_options(rung)
     if form == "kubernetes" and options.rung.dns_regions:
         needed = {site: ADDRESSES[site] for site in compose_addresses(options)}
         options = replace(options, addresses=needed)

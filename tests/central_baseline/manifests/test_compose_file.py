@@ -10,8 +10,8 @@ import compose_spec
 import pytest
 import yaml
 
-from chandlery.central_baseline.composition.compose import compose
-from chandlery.central_baseline.config import Layout, Settings
+from chandlery.central_baseline.composition.compose import build_plan
+from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
 from chandlery.central_baseline.manifests.blueprint import ETCD_MEMBERS
 from tests.programs import judged
 
@@ -30,14 +30,16 @@ def document(folder: Path) -> dict[str, Any]:
 
 def components(rung: str, folder: Path) -> dict[str, str]:
     """Return the name and role of each component of the topology when run locally."""
-    layout = Layout(folder)
-    layout.claim(rung)
-    plan = compose(Settings(rung, folder), layout)
+    layout = DirectoryLayout(folder)
+    layout.claim_for_topology(rung)
+    plan = build_plan(DeploymentSettings(rung, folder), layout)
     etcd = dict.fromkeys(ETCD_MEMBERS if rung == "multi-region" else (), "etcd")
     return {c.name: c.role for stage in plan.stages for c in stage} | etcd
 
 
-def test_it_obeys_the_compose_specification(compose_folder: Manifests) -> None:
+def test_compose_file_conforms_to_the_compose_specification(
+    compose_folder: Manifests,
+) -> None:
     text = (compose_folder[1] / "compose.yaml").read_text()
     compose_spec.PyCompose.from_yaml(text)
     broken = text.replace("restart: unless-stopped", "restart: sometimes", 1)
@@ -45,12 +47,14 @@ def test_it_obeys_the_compose_specification(compose_folder: Manifests) -> None:
         compose_spec.PyCompose.from_yaml(broken)
 
 
-def test_docker_s_own_program_takes_it(compose_folder: Manifests) -> None:
+def test_docker_compose_config_accepts_the_generated_file(
+    compose_folder: Manifests,
+) -> None:
     """Docker Compose also checks that the referenced files exist."""
     judged("docker-compose", "config", "--quiet", folder=compose_folder[1])
 
 
-def test_what_runs_for_good_comes_back_after_a_reboot(
+def test_services_have_restart_policies_and_bounded_logs(
     compose_folder: Manifests,
 ) -> None:
     """`on-failure` would not restart after a reboot. Logs must also be bounded."""
@@ -60,7 +64,7 @@ def test_what_runs_for_good_comes_back_after_a_reboot(
         assert service["logging"] == {"driver": "local"}
 
 
-def test_systemd_takes_the_unit_that_completes_the_rung_after_a_reboot(
+def test_generated_systemd_unit_passes_systemd_analyze(
     compose_folder: Manifests,
 ) -> None:
     rung, folder = compose_folder
@@ -70,7 +74,7 @@ def test_systemd_takes_the_unit_that_completes_the_rung_after_a_reboot(
     assert f"{unit}:" not in said
 
 
-def test_every_component_of_the_rung_is_there(
+def test_compose_file_has_a_service_for_every_component(
     compose_folder: Manifests, tmp_path: Path
 ) -> None:
     rung, folder = compose_folder
@@ -80,7 +84,7 @@ def test_every_component_of_the_rung_is_there(
     assert set(services) - beside == set(wanted)
 
 
-def test_only_entrances_are_published(
+def test_only_customer_facing_services_publish_ports(
     compose_folder: Manifests, tmp_path: Path
 ) -> None:
     rung, folder = compose_folder
@@ -96,7 +100,7 @@ def test_only_entrances_are_published(
             assert "public" not in service["networks"], name
 
 
-def test_the_world_s_port_is_the_balancer_s_and_the_machine_keeps_its_resolver(
+def test_compose_publishes_port_80_but_not_port_53(
     compose_folder: Manifests,
 ) -> None:
     """A system resolver at 127.0.0.53:53 must not keep Docker from starting the
@@ -114,14 +118,16 @@ def test_the_world_s_port_is_the_balancer_s_and_the_machine_keeps_its_resolver(
     assert "53" not in published.values()
 
 
-def test_private_networks_have_no_way_out(compose_folder: Manifests) -> None:
+def test_all_compose_networks_except_public_are_internal(
+    compose_folder: Manifests,
+) -> None:
     networks = document(compose_folder[1])["networks"]
     assert {name for name, net in networks.items() if net.get("internal")} == (
         set(networks) - {"public"}
     )
 
 
-def test_services_are_looked_after_and_hold_no_privilege(
+def test_services_are_unprivileged_with_health_checks_and_memory_limits(
     compose_folder: Manifests,
 ) -> None:
     found = document(compose_folder[1])
@@ -138,7 +144,7 @@ def test_services_are_looked_after_and_hold_no_privilege(
             assert service["healthcheck"]["test"][0] == "CMD"
 
 
-def test_who_shares_an_address_shares_that_of_a_service_that_never_ends(
+def test_shared_network_namespaces_belong_to_idle_holder_containers(
     compose_folder: Manifests,
 ) -> None:
     """A container that shares another's network is disconnected when that
@@ -154,7 +160,7 @@ def test_who_shares_an_address_shares_that_of_a_service_that_never_ends(
     assert bool(holders) == (compose_folder[0] not in {"database", "horizontal"})
 
 
-def test_programs_are_told_to_end_by_a_signal_that_they_hear(
+def test_each_service_has_a_stop_signal_its_program_handles(
     compose_folder: Manifests,
 ) -> None:
     """As PID 1, HAProxy ignores SIGTERM, as does Python without a handler. On SIGTERM,
@@ -170,14 +176,14 @@ def test_programs_are_told_to_end_by_a_signal_that_they_hear(
         assert services[name]["stop_signal"] == "SIGINT"
 
 
-def test_only_who_needs_fixed_addresses_claims_a_range(
+def test_only_topologies_with_dns_reserve_a_fixed_subnet(
     compose_folder: Manifests,
 ) -> None:
     public = document(compose_folder[1])["networks"]["public"]
     assert ("ipam" in public) == (compose_folder[0] in {"cdn", "multi-region"})
 
 
-def test_addresses_that_may_change_are_looked_up_again(
+def test_compose_haproxy_configs_re_resolve_host_names(
     compose_folder: Manifests,
 ) -> None:
     found = list((compose_folder[1]).rglob("*haproxy.cfg"))
@@ -186,7 +192,9 @@ def test_addresses_that_may_change_are_looked_up_again(
         assert "resolvers system init-addr none" in path.read_text()
 
 
-def test_databases_and_nothing_else_keep_a_volume(compose_folder: Manifests) -> None:
+def test_only_database_and_etcd_services_have_volumes(
+    compose_folder: Manifests,
+) -> None:
     found = document(compose_folder[1])
     keeping = {n for n, s in found["services"].items() if "volumes" in s}
     assert keeping == {
@@ -198,7 +206,7 @@ def test_databases_and_nothing_else_keep_a_volume(compose_folder: Manifests) -> 
     assert named == set(found["volumes"])
 
 
-def test_files_that_are_named_are_there_and_passwords_are_secrets(
+def test_referenced_files_exist_and_passwords_appear_only_in_secrets(
     compose_folder: Manifests,
 ) -> None:
     folder = compose_folder[1]

@@ -38,7 +38,7 @@ def folder(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
 
 @pytest.mark.long
 @pytest.mark.timeout(1_200)
-async def test_it_sells_and_nothing_has_to_be_killed(
+async def test_containerized_shop_takes_orders_and_stops_without_sigkill(
     folder: Path, request: pytest.FixtureRequest
 ) -> None:
     rung = request.node.callspec.params["folder"]
@@ -81,7 +81,7 @@ def locked() -> dict[str, str]:
     }
 
 
-def test_the_page_lists_each_package_of_the_image_with_its_licence() -> None:
+def test_licences_page_lists_each_image_package_with_its_licence() -> None:
     page = (ROOT / "docs" / "licences.md").read_text()
     rows = [row.groups() for row in map(ROW.fullmatch, page.splitlines()) if row]
     told = {name: licence for licence, names in rows for name in names.split(", ")}
@@ -95,7 +95,7 @@ def test_the_page_lists_each_package_of_the_image_with_its_licence() -> None:
             continue  # It is locked for another Python version.
 
 
-def test_what_asks_for_its_source_is_started_and_not_imported() -> None:
+def test_copyleft_packages_are_never_imported_by_the_source() -> None:
     for package in ("bench", "central_baseline", "chandlery_common", "node"):
         for path in (ROOT / package).rglob("*.py"):
             assert not IMPORTS.search(path.read_text()), path

@@ -55,7 +55,9 @@ def schemas() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("schemas")
-def test_they_obey_the_api(kubernetes_folder: Manifests) -> None:
+def test_manifests_validate_against_the_kubernetes_schema(
+    kubernetes_folder: Manifests,
+) -> None:
     for found in documents(kubernetes_folder[1]):
         kubernetes_validate.validate(found, VERSION, strict=True)
     broken = {**found, "spec" if "spec" in found else "data": ["not an object"]}
@@ -70,7 +72,7 @@ def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Api]:
         yield api
 
 
-def test_a_real_server_takes_them_and_their_pods(
+def test_real_api_server_accepts_the_manifests_and_their_pods(
     kubernetes: Api, kubernetes_folder: Manifests
 ) -> None:
     assert kubernetes.complaints(documents(kubernetes_folder[1])) == []
@@ -90,7 +92,7 @@ def test_every_mount_has_a_volume(kubernetes_folder: Manifests) -> None:
             assert {mount["name"] for mount in container["volumeMounts"]} <= there
 
 
-def test_every_component_of_the_rung_is_a_workload(
+def test_every_topology_component_has_a_kubernetes_workload(
     kubernetes_folder: Manifests, tmp_path: Path
 ) -> None:
     rung, folder = kubernetes_folder
@@ -98,7 +100,7 @@ def test_every_component_of_the_rung_is_a_workload(
     assert set(workloads(folder)) == wanted | {"setup"}
 
 
-def test_only_entrances_get_a_public_service(
+def test_only_customer_facing_components_get_a_public_service(
     kubernetes_folder: Manifests, tmp_path: Path
 ) -> None:
     rung, folder = kubernetes_folder
@@ -112,7 +114,7 @@ def test_only_entrances_get_a_public_service(
     assert public == {name for name, role in roles.items() if role in doors}
 
 
-def test_everything_is_denied_and_only_entrances_are_open_to_anybody(
+def test_network_policies_deny_by_default_and_open_only_public_services(
     kubernetes_folder: Manifests,
 ) -> None:
     folder = kubernetes_folder[1]
@@ -135,7 +137,7 @@ def test_everything_is_denied_and_only_entrances_are_open_to_anybody(
     assert open_to_all == public
 
 
-def test_whoever_may_call_is_let_in_and_the_other_way_round(
+def test_egress_and_ingress_network_policies_mirror_each_other(
     kubernetes_folder: Manifests,
 ) -> None:
     out: set[tuple[str, str, int]] = set()
@@ -155,7 +157,7 @@ def test_whoever_may_call_is_let_in_and_the_other_way_round(
     assert ("balancer", "database", 5432) not in out
 
 
-def test_addresses_in_configurations_are_allowed_by_a_policy(
+def test_configured_addresses_are_allowed_by_a_network_policy(
     kubernetes_folder: Manifests,
 ) -> None:
     """Each component may reach every host:port that its configuration names."""
@@ -185,7 +187,7 @@ def test_addresses_in_configurations_are_allowed_by_a_policy(
     assert seen > 0
 
 
-def test_names_are_asked_of_the_system_which_knows_the_search_domains(
+def test_kubernetes_haproxy_configs_use_the_system_resolver(
     kubernetes_folder: Manifests,
 ) -> None:
     """HAProxy's own resolver ignores search domains, so a bare `app1` would not
@@ -202,7 +204,7 @@ def test_names_are_asked_of_the_system_which_knows_the_search_domains(
     assert not [text for text in texts if "resolvers" in text]
 
 
-def test_programs_that_another_signal_ends_are_sent_it_first(
+def test_haproxy_containers_get_sigusr1_from_a_prestop_hook(
     kubernetes_folder: Manifests,
 ) -> None:
     """Kubernetes sends only SIGTERM, which HAProxy ignores as PID 1."""
@@ -213,7 +215,7 @@ def test_programs_that_another_signal_ends_are_sent_it_first(
                 assert words[-1].startswith("kill -10 1 ")
 
 
-def test_what_is_probed_listens_at_the_pod_s_address(
+def test_probed_ports_do_not_listen_only_on_loopback(
     kubernetes_folder: Manifests,
 ) -> None:
     """The kubelet probes from outside the pod, so it cannot reach the
@@ -238,14 +240,14 @@ def test_what_is_probed_listens_at_the_pod_s_address(
     assert seen > 0
 
 
-def test_a_later_version_can_be_applied_over_an_earlier_one(
+def test_new_image_version_changes_only_mutable_workload_fields(
     kubernetes_folder: Manifests, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """The API rejects changes to a Job's template and to most fields of
     a StatefulSet.
     """
     rung, folder = kubernetes_folder
-    monkeypatch.setattr(writing, "image", lambda: "chandlery:9.9.9")
+    monkeypatch.setattr(writing, "image_tag", lambda: "chandlery:9.9.9")
     later = workloads(write(rung, "kubernetes", tmp_path / "later"))
     assert later.keys() == workloads(folder).keys()
     for name, before in workloads(folder).items():
@@ -256,7 +258,7 @@ def test_a_later_version_can_be_applied_over_an_earlier_one(
             assert after["spec"][field] == before["spec"][field]
 
 
-def test_the_database_is_made_before_its_pod_is_ready(
+def test_database_setup_runs_as_an_init_container(
     kubernetes_folder: Manifests,
 ) -> None:
     pod = workloads(kubernetes_folder[1])["setup"]["spec"]["template"]["spec"]
@@ -266,7 +268,7 @@ def test_the_database_is_made_before_its_pod_is_ready(
     assert not {"lifecycle", "readinessProbe", "livenessProbe"} & set(work)
 
 
-def test_volumes_keep_the_permissions_that_postgres_insists_on(
+def test_pods_change_volume_permissions_only_on_root_mismatch(
     kubernetes_folder: Manifests,
 ) -> None:
     for found in workloads(kubernetes_folder[1]).values():
@@ -274,7 +276,9 @@ def test_volumes_keep_the_permissions_that_postgres_insists_on(
         assert context["fsGroupChangePolicy"] == "OnRootMismatch"
 
 
-def test_pods_are_restricted_probed_and_bounded(kubernetes_folder: Manifests) -> None:
+def test_pods_are_unprivileged_with_probes_and_memory_limits(
+    kubernetes_folder: Manifests,
+) -> None:
     for name, found in workloads(kubernetes_folder[1]).items():
         pod = found["spec"]["template"]["spec"]
         assert pod["securityContext"]["runAsNonRoot"] is True
@@ -290,7 +294,9 @@ def test_pods_are_restricted_probed_and_bounded(kubernetes_folder: Manifests) ->
                 assert {"readinessProbe", "livenessProbe"} <= set(container)
 
 
-def test_databases_keep_their_disk_and_stay_apart(kubernetes_folder: Manifests) -> None:
+def test_databases_are_statefulsets_with_anti_affinity_for_clusters(
+    kubernetes_folder: Manifests,
+) -> None:
     for name, found in workloads(kubernetes_folder[1]).items():
         keeps = name in {"database", "server"} or name.startswith(("db", "etcd"))
         assert (found["kind"] == "StatefulSet") == keeps
@@ -342,7 +348,9 @@ def test_an_upgrade_stops_at_an_unready_member_and_restarts_the_primary_last(
     assert upgrade("") == (0, ["pod/db2-0", "pod/db3-0", "pod/db1-0"])
 
 
-def test_passwords_are_in_secrets_alone(kubernetes_folder: Manifests) -> None:
+def test_passwords_appear_only_in_the_private_secrets_manifest(
+    kubernetes_folder: Manifests,
+) -> None:
     folder = kubernetes_folder[1]
     text = (folder / "kubernetes.yaml").read_text()
     assert not [word for word in passwords_of(folder) if word in text]

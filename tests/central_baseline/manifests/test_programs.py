@@ -9,25 +9,25 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.central_baseline.composition.databases import make_ready
-from chandlery.central_baseline.config import Passwords
+from chandlery.central_baseline.composition.databases import install_when_primary_ready
+from chandlery.central_baseline.config import DatabasePasswords
 from chandlery.central_baseline.errors import StartError
-from chandlery.central_baseline.manifests.blueprint import Probe
-from chandlery.central_baseline.manifests.container import works
-from chandlery.central_baseline.manifests.image import link
+from chandlery.central_baseline.manifests.blueprint import HealthProbe
+from chandlery.central_baseline.manifests.container import run_health_check
+from chandlery.central_baseline.manifests.image import symlink_executables
 from chandlery.central_baseline.servers.binaries import (
     HAPROXY,
     NGINX,
     POSTGRES,
-    find,
-    find_beside,
+    find_companion_tool,
+    find_executable,
     server_account,
 )
 from chandlery.common.ports import free_ports
 from tests.central_baseline.manifests.conftest import write
 from tests.central_baseline.waiting import until
 
-PASSWORDS = Passwords("a-superuser", "a-shop", "an-auditor")
+PASSWORDS = DatabasePasswords("a-superuser", "a-shop", "an-auditor")
 
 
 @pytest.fixture(scope="module")
@@ -46,32 +46,36 @@ def run(*words: str | Path) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("unit", ["balancer/haproxy", "app1/proxy"])
-def test_haproxy_accepts_its_file(folder: Path, unit: str) -> None:
+def test_haproxy_accepts_its_generated_configuration(folder: Path, unit: str) -> None:
     config = folder / "config" / f"{unit}-haproxy.cfg"
-    seen = run(find(HAPROXY), "-c", "-f", config)
+    seen = run(find_executable(HAPROXY), "-c", "-f", config)
     assert seen.returncode == 0, seen.stdout + seen.stderr
 
 
-def test_nginx_accepts_its_file(folder: Path, tmp_path: Path) -> None:
+def test_nginx_accepts_its_generated_configuration(
+    folder: Path, tmp_path: Path
+) -> None:
     # The origin's host name does not resolve outside a container.
     text = (folder / "config/edge-eu/nginx-nginx.conf").read_text()
     (tmp_path / "nginx.conf").write_text(text.replace("balancer:", "127.0.0.1:"))
     static = (folder / "config/edge-eu/nginx-static.conf").read_text()
     (tmp_path / "static.conf").write_text(static)
     (tmp_path / "temp").mkdir()
-    account = server_account(find(NGINX))
+    account = server_account(find_executable(NGINX))
     seen = run(
         *account.prefix,
-        *(find(NGINX), "-t", "-p", tmp_path, "-c", tmp_path / "nginx.conf"),
+        *(find_executable(NGINX), "-t", "-p", tmp_path, "-c", tmp_path / "nginx.conf"),
         *("-e", "stderr"),
     )
     assert seen.returncode == 0, seen.stderr
 
 
-def test_patroni_accepts_its_file(folder: Path, tmp_path: Path) -> None:
+def test_patroni_accepts_its_generated_configuration(
+    folder: Path, tmp_path: Path
+) -> None:
     path = folder / "secrets/db2/patroni-patroni.json"
     settings = json.loads(path.read_text())
-    link(tmp_path, tmp_path / "opt")
+    symlink_executables(tmp_path, tmp_path / "opt")
     assert settings["postgresql"]["bin_dir"] == "/opt/chandlery/postgres"
     settings["postgresql"]["bin_dir"] = str(tmp_path / "opt" / "postgres")
     settings["postgresql"]["data_dir"] = str(tmp_path / "data")
@@ -120,25 +124,30 @@ def database(tmp_path: Path) -> Iterator[int]:
         process.wait(timeout=30)
 
 
-async def test_a_database_initialises_itself_and_setup_makes_it_the_shop_s(
+async def test_setup_migrates_a_fresh_database_container_exactly_once(
     database: int,
 ) -> None:
-    await until(lambda: works("tcp", "127.0.0.1", database))
+    await until(lambda: run_health_check("tcp", "127.0.0.1", database))
     dsn = f"postgresql://chandlery:a-superuser@127.0.0.1:{database}/postgres"
-    assert await make_ready(dsn, PASSWORDS, patience_s=30) > 0
-    assert await make_ready(dsn, PASSWORDS, patience_s=30) == 0
+    assert await install_when_primary_ready(dsn, PASSWORDS, patience_s=30) > 0
+    assert await install_when_primary_ready(dsn, PASSWORDS, patience_s=30) == 0
 
 
 async def test_the_readiness_probe_passes_only_if_postgres_responds(
     database: int,
 ) -> None:
     def passes(port: int) -> bool:
-        program, *options = Probe("postgres", port).command
-        return run(find_beside(POSTGRES, Path(program).name), *options).returncode == 0
+        program, *options = HealthProbe("postgres", port).command
+        return (
+            run(find_companion_tool(POSTGRES, Path(program).name), *options).returncode
+            == 0
+        )
 
     with socket.create_server(("127.0.0.1", 0)) as silent:
         assert not passes(silent.getsockname()[1])
-    await until(lambda: works("tcp", "127.0.0.1", database) and passes(database))
+    await until(
+        lambda: run_health_check("tcp", "127.0.0.1", database) and passes(database)
+    )
 
 
 def test_regions_with_app_servers_are_preferred_for_the_primary(tmp_path: Path) -> None:
@@ -147,13 +156,13 @@ def test_regions_with_app_servers_are_preferred_for_the_primary(tmp_path: Path) 
     assert [one["failover_priority"] for one in tags] == [2, 2, 1]
 
 
-async def test_setup_says_so_when_there_is_no_database() -> None:
+async def test_setup_fails_when_no_database_accepts_writes() -> None:
     dsn = f"postgresql://a:b@127.0.0.1:{free_ports(1)[0]}/postgres"
     with pytest.raises(StartError, match="no database accepted writes"):
-        await make_ready(dsn, PASSWORDS, patience_s=0)
+        await install_when_primary_ready(dsn, PASSWORDS, patience_s=0)
 
 
-def test_a_probe_fails_where_nothing_listens() -> None:
+def test_health_probes_fail_on_a_closed_port() -> None:
     port = free_ports(1)[0]
     for kind, subject in (("http", "/health"), ("tcp", ""), ("dns", "shop.test")):
-        assert not works(kind, "127.0.0.1", port, subject)
+        assert not run_health_check(kind, "127.0.0.1", port, subject)

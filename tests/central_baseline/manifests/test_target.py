@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from chandlery.bench.load.factory import make_adapter
-from chandlery.bench.results.descriptor import RUNG_COMPONENTS, load_descriptor
+from chandlery.bench.results.descriptor import COMPONENTS_BY_TOPOLOGY, load_descriptor
 from tests.commands import called
 
 
@@ -22,12 +22,14 @@ def written(folder: Path, *words: str) -> tuple[list[str], list[str]]:
     return [endpoint.url for endpoint in endpoints], admin["urls"]
 
 
-def test_the_benchmark_accepts_the_files_of_every_topology(compose_folder) -> None:
+def test_benchmark_accepts_the_descriptor_of_every_topology(compose_folder) -> None:
     rung, folder = compose_folder
     descriptor = load_descriptor(folder / "descriptor.json")
     assert make_adapter(descriptor, folder).reads == "server"
     roles = {part.name: part.role for part in descriptor.components}
-    assert roles == {n: r for n, r in RUNG_COMPONENTS[rung].items() if n != "primary"}
+    assert roles == {
+        n: r for n, r in COMPONENTS_BY_TOPOLOGY[rung].items() if n != "primary"
+    }
     token = json.loads((folder / "admin.json").read_text())["token"]
     assert all(token in path.read_text() for path in folder.glob("secrets/*/web*"))
     assert token not in (folder / "descriptor.json").read_text()
@@ -37,7 +39,9 @@ def test_the_benchmark_accepts_the_files_of_every_topology(compose_folder) -> No
 
 @pytest.mark.parametrize("rung", ["single", "database", "redundant", "cdn"])
 @pytest.mark.parametrize("host", ["shop.example", "127.0.0.1"])
-def test_compose_publishes_the_ports_that_the_files_name(tmp_path, rung, host) -> None:
+def test_compose_publishes_the_ports_listed_in_the_descriptor_files(
+    tmp_path, rung, host
+) -> None:
     public, admin = written(tmp_path, rung, "--host", host)
     text = (tmp_path / "compose.yaml").read_text()
     compose_spec.PyCompose.from_yaml(text)
@@ -54,7 +58,7 @@ def test_compose_publishes_the_ports_that_the_files_name(tmp_path, rung, host) -
     assert {published[urlsplit(url).port] for url in admin} == {(8081, bound)}
 
 
-def test_kubernetes_takes_one_host_for_each_public_service(tmp_path) -> None:
+def test_kubernetes_manifests_require_one_host_per_public_service(tmp_path) -> None:
     words = ("redundant", "--format", "kubernetes", "--host", "a.example")
     refused = called("central", "manifests", *words, "--out", str(tmp_path))
     assert (refused.returncode, "balancer2-public" in refused.stderr) == (2, True)
@@ -64,7 +68,7 @@ def test_kubernetes_takes_one_host_for_each_public_service(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "shop:80", "http://ada:hunter2@shop", ""])
-def test_a_host_that_clients_cannot_use_is_refused(tmp_path, host) -> None:
+def test_manifests_command_rejects_a_host_unusable_by_clients(tmp_path, host) -> None:
     done = called(
         "central", "manifests", "single", "--out", str(tmp_path), "--host", host
     )

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 import yaml
 
-from chandlery.central_baseline.dsn import ShopNames
+from chandlery.central_baseline.dsn import DatabaseNames
 from chandlery.central_baseline.errors import RefusedError, UsageError
 from chandlery.central_baseline.manifests.blueprint import (
     ManifestSecrets,
-    draw,
-    etcd_hosts,
-    options_for,
+    build_deployment_model,
+    build_manifest_options,
+    parse_etcd_hosts,
 )
 from chandlery.central_baseline.manifests.image import USER, dockerfile
 from chandlery.central_baseline.manifests.writing import write_manifests
@@ -30,20 +30,20 @@ def texts(folder: Path) -> dict[str, str]:
     }
 
 
-def test_written_twice_it_is_the_same(tmp_path: Path) -> None:
-    write_manifests(options_for("cdn"), "compose", tmp_path)
+def test_rewriting_manifests_is_idempotent_and_keeps_secrets(tmp_path: Path) -> None:
+    write_manifests(build_manifest_options("cdn"), "compose", tmp_path)
     before = texts(tmp_path)
-    write_manifests(options_for("cdn"), "compose", tmp_path)
+    write_manifests(build_manifest_options("cdn"), "compose", tmp_path)
     assert texts(tmp_path) == before
-    write_manifests(options_for("cdn", servers=3), "compose", tmp_path)
+    write_manifests(build_manifest_options("cdn", servers=3), "compose", tmp_path)
     assert "app3:8080" in (tmp_path / "config/balancer/haproxy-haproxy.cfg").read_text()
     assert texts(tmp_path)["secrets.json"] == before["secrets.json"]
 
 
-def test_containers_can_read_their_files_whatever_the_umask(tmp_path: Path) -> None:
+def test_container_files_are_readable_regardless_of_umask(tmp_path: Path) -> None:
     before = os.umask(0o077)
     try:
-        write_manifests(options_for("database"), "compose", tmp_path)
+        write_manifests(build_manifest_options("database"), "compose", tmp_path)
     finally:
         os.umask(before)
     files = [*tmp_path.glob("config/*/*"), *tmp_path.glob("secrets/*/*")]
@@ -52,16 +52,16 @@ def test_containers_can_read_their_files_whatever_the_umask(tmp_path: Path) -> N
     assert (tmp_path / "secrets").stat().st_mode & 0o777 == 0o700
 
 
-def test_a_folder_with_other_things_is_left_alone(tmp_path: Path) -> None:
+def test_output_directory_with_unrelated_files_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").write_text("irreplaceable")
     with pytest.raises(RefusedError, match="choose another --out"):
-        write_manifests(options_for("single"), "compose", tmp_path)
+        write_manifests(build_manifest_options("single"), "compose", tmp_path)
 
 
-def test_name_servers_of_many_machines_need_public_addresses(tmp_path: Path) -> None:
+def test_dns_manifests_require_an_address_for_every_region(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="ap, eu, origin, us"):
-        write_manifests(options_for("cdn"), "kubernetes", tmp_path)
-    some = replace(options_for("cdn"), addresses={"eu": "203.0.113.7"})
+        write_manifests(build_manifest_options("cdn"), "kubernetes", tmp_path)
+    some = replace(build_manifest_options("cdn"), addresses={"eu": "203.0.113.7"})
     with pytest.raises(UsageError, match="ap, origin, us"):
         write_manifests(some, "compose", tmp_path)
 
@@ -81,11 +81,11 @@ def test_name_servers_of_many_machines_need_public_addresses(tmp_path: Path) -> 
         ("database", {"replicas": 2}, "has one database"),
     ],
 )
-def test_impossible_options_are_refused(
+def test_invalid_manifest_options_raise_usage_error(
     rung: str, changes: dict[str, int], sentence: str
 ) -> None:
     with pytest.raises(UsageError, match=sentence):
-        options_for(rung, **changes)  # type: ignore[arg-type]
+        build_manifest_options(rung, **changes)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -96,10 +96,10 @@ def test_impossible_options_are_refused(
         ("cached", {"domain": "shop.example"}, "--domain is unused"),
     ],
 )
-def test_options_that_would_be_ignored_are_refused(
+def test_options_unused_by_the_topology_are_rejected(
     tmp_path: Path, rung: str, changes: dict[str, object], sentence: str
 ) -> None:
-    options = replace(options_for(rung), **changes)  # type: ignore[arg-type]
+    options = replace(build_manifest_options(rung), **changes)  # type: ignore[arg-type]
     with pytest.raises(UsageError, match=sentence):
         write_manifests(options, "compose", tmp_path / "new")
     assert not (tmp_path / "new").exists()
@@ -108,15 +108,17 @@ def test_options_that_would_be_ignored_are_refused(
 @pytest.mark.parametrize(
     "given", ["etcd", "http://etcd:2379", "etcd:99999", "etcd:\u0662"]
 )
-def test_an_etcd_is_named_by_host_and_port(given: str) -> None:
-    assert etcd_hosts(["[::1]:2379", "a:1", "a:1"]) == ("[::1]:2379", "a:1")
+def test_etcd_hosts_must_be_host_port_pairs(given: str) -> None:
+    assert parse_etcd_hosts(["[::1]:2379", "a:1", "a:1"]) == ("[::1]:2379", "a:1")
     with pytest.raises(UsageError, match="HOST:PORT"):
-        etcd_hosts([given])
+        parse_etcd_hosts([given])
 
 
-def test_a_database_that_exists_is_used_and_not_described(tmp_path: Path) -> None:
+def test_manifests_connect_app_servers_to_an_existing_database(tmp_path: Path) -> None:
     dsn = "postgresql://admin:word@pg.example.org:5433/postgres"
-    write_manifests(options_for("horizontal", database_dsn=dsn), "compose", tmp_path)
+    write_manifests(
+        build_manifest_options("horizontal", database_dsn=dsn), "compose", tmp_path
+    )
     found = texts(tmp_path)
     assert "\n  database:" not in found["compose.yaml"]
     assert dsn in found["secrets/setup/setup-setup.json"]
@@ -129,9 +131,10 @@ def test_a_database_that_exists_is_used_and_not_described(tmp_path: Path) -> Non
     }
 
 
-def test_an_etcd_that_exists_takes_the_place_of_raft(tmp_path: Path) -> None:
+def test_external_etcd_replaces_raft_in_the_manifests(tmp_path: Path) -> None:
     options = replace(
-        options_for("replicated"), etcd_hosts=etcd_hosts(["etcd.example.org:2379"])
+        build_manifest_options("replicated"),
+        etcd_hosts=parse_etcd_hosts(["etcd.example.org:2379"]),
     )
     write_manifests(options, "kubernetes", tmp_path)
     found = list(yaml.safe_load_all((tmp_path / "kubernetes.yaml").read_text()))
@@ -144,12 +147,10 @@ def test_an_etcd_that_exists_takes_the_place_of_raft(tmp_path: Path) -> None:
     assert 2379 in ports
     assert 2222 not in ports
     with pytest.raises(UsageError, match="HOST:PORT"):
-        etcd_hosts(["etcd"])
+        parse_etcd_hosts(["etcd"])
 
 
-def test_an_image_is_built_from_the_packages_and_nothing_that_lies_beside_them() -> (
-    None
-):
+def test_dockerignore_admits_only_packages_and_build_files() -> None:
     """A checkout may also hold private keys and gigabytes of virtual environments."""
     root = Path(__file__).parents[3]
     linked = (path for path in (root / "src/chandlery").iterdir() if path.is_symlink())
@@ -161,7 +162,7 @@ def test_an_image_is_built_from_the_packages_and_nothing_that_lies_beside_them()
     assert {line[1:] for line in lines if line[0] == "!"} == packages | files
 
 
-def test_who_runs_in_the_image_has_a_name() -> None:
+def test_dockerfile_creates_a_named_user() -> None:
     """initdb refuses to run as a user that has no name."""
     assert f"useradd --uid {USER} " in dockerfile()
 
@@ -170,8 +171,8 @@ def test_app_servers_keep_the_options_and_the_name_of_an_existing_database(
     tmp_path: Path,
 ) -> None:
     dsn = "postgresql://admin:word@pg1:5433,pg2:5434/postgres?sslmode=require"
-    options = options_for("database", database_dsn=dsn)
-    write_manifests(replace(options, names=ShopNames("wax")), "compose", tmp_path)
+    options = build_manifest_options("database", database_dsn=dsn)
+    write_manifests(replace(options, names=DatabaseNames("wax")), "compose", tmp_path)
     found = texts(tmp_path)
     web = json.loads(found["secrets/app1/web1-web1.json"])["primary_dsn"]
     assert web.startswith("postgresql://wax:")
@@ -179,12 +180,14 @@ def test_app_servers_keep_the_options_and_the_name_of_an_existing_database(
     assert json.loads(found["secrets/setup/setup-setup.json"])["name"] == "wax"
 
 
-def test_no_region_holds_a_majority_or_all_of_a_role(tmp_path: Path) -> None:
+def test_no_region_holds_a_cluster_majority_or_all_servers_of_a_role(
+    tmp_path: Path,
+) -> None:
     addresses = {"eu": "203.0.113.1", "us": "203.0.113.2"}
     options = replace(
-        options_for("multi-region"), addresses=addresses, includes_etcd=True
+        build_manifest_options("multi-region"), addresses=addresses, includes_etcd=True
     )
-    units = draw(options, ManifestSecrets.fresh(), "0x00").units
+    units = build_deployment_model(options, ManifestSecrets.generate(), "0x00").units
     for role in ("balancer", "web", "dns", "database", "etcd"):
         regions = [unit.region for unit in units if unit.role == role]
         assert len(set(regions)) == len(regions) > 1, role

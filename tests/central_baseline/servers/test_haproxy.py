@@ -12,45 +12,51 @@ from pathlib import Path
 import pytest
 from aiohttp import ClientSession
 
-from chandlery.central_baseline.addresses import EDGE_HEALTH, http_status
+from chandlery.central_baseline.addresses import EDGE_HEALTH_PATH, http_status
 from chandlery.central_baseline.errors import StartError
 from chandlery.central_baseline.servers import haproxy
-from chandlery.central_baseline.servers.binaries import HAPROXY, find
+from chandlery.central_baseline.servers.binaries import HAPROXY, find_executable
 from chandlery.central_baseline.servers.haproxy import (
-    PRIMARY_CHECKS,
-    BalancerPlace,
-    HealthChecks,
-    Runtime,
+    PRIMARY_HEALTH_CHECKS,
+    BalancerLocation,
+    HaproxyRuntimeClient,
+    HealthCheckTiming,
     balancer_config,
     proxy_config,
 )
-from chandlery.central_baseline.servers.patroni import NodePlace
+from chandlery.central_baseline.servers.patroni import NodeLocation
 from chandlery.common.ports import free_ports
 from tests.central_baseline.waiting import DEADLINE_S, until
 
 
 @pytest.mark.parametrize("name", ["plain", "my own shop", 'Ann\'s "#1" $shop'])
-def test_a_folder_may_have_any_name(tmp_path: Path, name: str) -> None:
+def test_haproxy_config_is_valid_for_unusual_directory_names(
+    tmp_path: Path, name: str
+) -> None:
     (folder := tmp_path / name).mkdir()
-    place = BalancerPlace("127.0.0.1", 8080, folder, folder / "log")
+    place = BalancerLocation("127.0.0.1", 8080, folder, folder / "log")
     check(balancer_config(place, {"app1": "127.0.0.1:9001"}), folder)
 
 
-def test_the_configuration_is_valid_and_never_replays_a_purchase(
+def test_balancer_config_is_valid_and_retries_only_reads(
     tmp_path: Path,
 ) -> None:
-    place = BalancerPlace("127.0.0.1", 8080, tmp_path, tmp_path / "log")
+    place = BalancerLocation("127.0.0.1", 8080, tmp_path, tmp_path / "log")
     text = balancer_config(place, {"app1": "127.0.0.1:9001", "app2": "127.0.0.1:9002"})
     check(text, tmp_path)
     assert "server app2 127.0.0.1:9002" in text
     assert "disable-l7-retry if ! METH_GET ! METH_HEAD" in text
 
 
-@pytest.mark.parametrize("checks", [PRIMARY_CHECKS, HealthChecks.within(20.0, 4)])
-def test_the_way_to_the_primary_is_valid_however_patient(
-    tmp_path: Path, checks: HealthChecks
+@pytest.mark.parametrize(
+    "checks", [PRIMARY_HEALTH_CHECKS, HealthCheckTiming.for_detection_time(20.0, 4)]
+)
+def test_database_proxy_config_is_valid_for_any_check_timing(
+    tmp_path: Path, checks: HealthCheckTiming
 ) -> None:
-    node = NodePlace("db1", tmp_path, tmp_path / "log", "127.0.0.1", 9001, 9002, 9003)
+    node = NodeLocation(
+        "db1", tmp_path, tmp_path / "log", "127.0.0.1", 9001, 9002, 9003
+    )
     text = proxy_config((8081, 8082), [node], checks)
     check(text, tmp_path)
     assert "server db1 127.0.0.1:9001 port 9002" in text
@@ -60,11 +66,11 @@ def test_the_way_to_the_primary_is_valid_however_patient(
 
 @pytest.mark.parametrize("open_files", [1024, 4096])
 @pytest.mark.parametrize("role", ["balancer", "proxy"])
-async def test_haproxy_serves_under_a_low_limit_of_open_files(
+async def test_haproxy_serves_under_a_low_open_file_limit(
     tmp_path: Path, role: str, open_files: int
 ) -> None:
     port, other = free_ports(2)
-    place = BalancerPlace("127.0.0.1", port, tmp_path, tmp_path / "log")
+    place = BalancerLocation("127.0.0.1", port, tmp_path, tmp_path / "log")
     texts = {
         "balancer": balancer_config(place, {}),
         "proxy": proxy_config((other, port), []),
@@ -72,11 +78,11 @@ async def test_haproxy_serves_under_a_low_limit_of_open_files(
     (file := tmp_path / "haproxy.cfg").write_text(texts[role])
     limited = ("sh", "-c", f'ulimit -n {open_files} && exec "$@"', "sh")
     process = await asyncio.create_subprocess_exec(
-        *limited, find(HAPROXY), "-db", "-f", file
+        *limited, find_executable(HAPROXY), "-db", "-f", file
     )
     try:
         async with asyncio.timeout(DEADLINE_S):
-            while await http_status("127.0.0.1", port, EDGE_HEALTH) is None:
+            while await http_status("127.0.0.1", port, EDGE_HEALTH_PATH) is None:
                 assert process.returncode is None
                 await asyncio.sleep(0.05)
         # As root, HAProxy could have started by raising the limit.
@@ -92,7 +98,10 @@ def check(text: str, folder: Path) -> None:
     file = folder / "haproxy.cfg"
     file.write_text(text)
     checked = subprocess.run(
-        [find(HAPROXY), "-c", "-f", file], capture_output=True, text=True, check=False
+        [find_executable(HAPROXY), "-c", "-f", file],
+        capture_output=True,
+        text=True,
+        check=False,
     )
     assert checked.returncode == 0, checked.stderr
 
@@ -123,12 +132,12 @@ class AppServer:
             writer.write(b"HTTP/1.0 200 OK\r\nContent-Length: 0\r\n\r\n")
 
 
-async def row_of(runtime: Runtime, name: str, column: str) -> str:
+async def row_of(runtime: HaproxyRuntimeClient, name: str, column: str) -> str:
     rows = await runtime.stats()
     return next(row[column] for row in rows if row["svname"] == name)
 
 
-async def until_answering(runtime: Runtime) -> None:
+async def until_answering(runtime: HaproxyRuntimeClient) -> None:
     """Wait for the admin socket, whose file exists before HAProxy listens on it."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
@@ -138,7 +147,9 @@ async def until_answering(runtime: Runtime) -> None:
             await asyncio.sleep(0.02)
 
 
-async def until_row(runtime: Runtime, name: str, column: str, value: str) -> None:
+async def until_row(
+    runtime: HaproxyRuntimeClient, name: str, column: str, value: str
+) -> None:
     async with asyncio.timeout(DEADLINE_S):
         while await row_of(runtime, name, column) != value:  # noqa: ASYNC110
             await asyncio.sleep(0.02)
@@ -147,18 +158,20 @@ async def until_row(runtime: Runtime, name: str, column: str, value: str) -> Non
 @asynccontextmanager
 async def balancer(
     folder: Path, app: AppServer, check_timeout_ms: int
-) -> AsyncIterator[tuple[str, Runtime]]:
+) -> AsyncIterator[tuple[str, HaproxyRuntimeClient]]:
     """Run a real HAProxy in front of `app`, with a queue that never times out."""
     port, behind = free_ports(2)
-    checks = HealthChecks(patience_ms=check_timeout_ms)
-    place = BalancerPlace("127.0.0.1", port, folder, folder / "log", checks)
+    checks = HealthCheckTiming(patience_ms=check_timeout_ms)
+    place = BalancerLocation("127.0.0.1", port, folder, folder / "log", checks)
     text = balancer_config(place, {"app1": f"127.0.0.1:{behind}"})
     file = folder / "haproxy.cfg"
     file.write_text(re.sub(r"timeout (queue|server) \w+", r"timeout \1 1h", text))
     async with await asyncio.start_server(app.serve, "127.0.0.1", behind):
-        process = await asyncio.create_subprocess_exec(find(HAPROXY), "-db", "-f", file)
+        process = await asyncio.create_subprocess_exec(
+            find_executable(HAPROXY), "-db", "-f", file
+        )
         try:
-            runtime = Runtime(place.socket)
+            runtime = HaproxyRuntimeClient(place.socket)
             await until_answering(runtime)
             await until_row(runtime, "app1", "status", "UP")
             yield f"http://127.0.0.1:{port}", runtime
@@ -175,7 +188,7 @@ def patient_admin(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("patient_admin")
-async def test_a_server_that_is_slower_than_the_check_interval_stays(
+async def test_server_slower_than_the_check_interval_stays_in_rotation(
     tmp_path: Path,
 ) -> None:
     app = AppServer()
@@ -192,7 +205,7 @@ async def test_a_server_that_is_slower_than_the_check_interval_stays(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("patient_admin")
-async def test_a_silent_server_goes_and_clients_learn_when_to_retry(
+async def test_unresponsive_server_is_removed_and_clients_get_retry_after(
     tmp_path: Path,
 ) -> None:
     app = AppServer()
@@ -203,7 +216,7 @@ async def test_a_silent_server_goes_and_clients_learn_when_to_retry(
         async with http.get(f"{url}/api/catalogue") as reply:
             assert (reply.status, reply.headers["Retry-After"]) == (503, "1")
             assert (await reply.json())["error"]["reason"] == "unavailable"
-        async with http.get(url + EDGE_HEALTH) as reply:
+        async with http.get(url + EDGE_HEALTH_PATH) as reply:
             assert reply.status == 503
 
 
@@ -214,7 +227,7 @@ async def test_a_full_queue_refuses_reads_first_and_serves_orders_first(
 ) -> None:
     monkeypatch.setattr(haproxy, "MAX_REQUESTS_PER_SERVER", 1)
     monkeypatch.setattr(haproxy, "MAX_QUEUED_READS", 1)
-    monkeypatch.setattr(haproxy, "MAX_QUEUED", 2)
+    monkeypatch.setattr(haproxy, "MAX_QUEUED_REQUESTS", 2)
     app = AppServer()
     async with (
         balancer(tmp_path, app, 3_600_000) as (url, runtime),
@@ -238,12 +251,14 @@ async def test_a_full_queue_refuses_reads_first_and_serves_orders_first(
 
 
 @pytest.mark.usefixtures("patient_admin")
-async def test_a_vanished_machine_has_as_long_as_a_silent_one(tmp_path: Path) -> None:
+async def test_connect_timeout_lasts_as_long_as_the_health_check_timeout(
+    tmp_path: Path,
+) -> None:
     """Connection attempts get no reply, which a full listen queue simulates."""
-    checks = HealthChecks.within(4.8, 4)
+    checks = HealthCheckTiming.for_detection_time(4.8, 4)
     port, file = free_ports(1)[0], tmp_path / "haproxy.cfg"
-    place = BalancerPlace("127.0.0.1", port, tmp_path, tmp_path / "log", checks)
-    runtime = Runtime(place.socket)
+    place = BalancerLocation("127.0.0.1", port, tmp_path, tmp_path / "log", checks)
+    runtime = HaproxyRuntimeClient(place.socket)
     with socket.socket() as listener, ExitStack() as callers:
         listener.bind(("127.0.0.1", 0))
         listener.listen(0)
@@ -253,7 +268,9 @@ async def test_a_vanished_machine_has_as_long_as_a_silent_one(tmp_path: Path) ->
             caller.setblocking(False)
             caller.connect_ex(behind)
         file.write_text(balancer_config(place, {"app1": f"127.0.0.1:{behind[1]}"}))
-        process = await asyncio.create_subprocess_exec(find(HAPROXY), "-db", "-f", file)
+        process = await asyncio.create_subprocess_exec(
+            find_executable(HAPROXY), "-db", "-f", file
+        )
         try:
             await until_answering(runtime)
             async with asyncio.timeout(30):
@@ -277,7 +294,7 @@ class Told:
 
     def __init__(self, path: Path, states: list[str]) -> None:
         self.states = states
-        self.runtime = Runtime(path)
+        self.runtime = HaproxyRuntimeClient(path)
 
     async def serve(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -298,23 +315,23 @@ async def told(tmp_path: Path) -> AsyncIterator[Told]:
         yield found
 
 
-async def test_a_server_that_comes_back_is_waited_for_until_it_gets_requests(
+async def test_rotation_wait_polls_until_the_server_is_up(
     told: Told,
 ) -> None:
     told.states = ["NOLB", "DOWN", "DOWN 1/2", "UP", "UP"]
-    await told.runtime.until_in_rotation("app1")
+    await told.runtime.wait_until_in_rotation("app1")
     assert told.states == ["UP"]
 
 
-async def test_nobody_is_waited_for_who_is_no_member_or_cannot_be_asked(
+async def test_rotation_wait_returns_for_unknown_server_or_unreachable_balancer(
     told: Told, tmp_path: Path
 ) -> None:
     told.states = ["DOWN", ""]
-    await told.runtime.until_in_rotation("app2")
+    await told.runtime.wait_until_in_rotation("app2")
     # The socket closes without a response.
-    await told.runtime.until_in_rotation("app1")
+    await told.runtime.wait_until_in_rotation("app1")
     assert told.states == []
-    await Runtime(tmp_path / "nowhere").until_in_rotation("app1")
+    await HaproxyRuntimeClient(tmp_path / "nowhere").wait_until_in_rotation("app1")
 
 
 BUSY = "Server still has connections attached to it, cannot remove it."
@@ -331,15 +348,15 @@ BUSY = "Server still has connections attached to it, cannot remove it."
 async def test_a_server_is_deleted_once_its_last_connections_have_ended(
     tmp_path: Path, monkeypatch, answers: list[str], kept: str | None
 ) -> None:
-    monkeypatch.setattr(haproxy, "DRAIN_TIMEOUT_S", 4.5 * haproxy.POLL_S)
-    runtime, left = Runtime(tmp_path), list(answers)
+    monkeypatch.setattr(haproxy, "DRAIN_TIMEOUT_S", 4.5 * haproxy.POLL_INTERVAL_S)
+    runtime, left = HaproxyRuntimeClient(tmp_path), list(answers)
 
     async def ask(command: str) -> str:
         if command == "del server app/app1":
             return left.pop(0)
         return "# pxname,svname,scur\napp,app1,0\n" if command == "show stat" else ""
 
-    monkeypatch.setattr(runtime, "ask", ask)
+    monkeypatch.setattr(runtime, "send_command", ask)
     with pytest.raises(StartError, match=kept) if kept else nullcontext():
         await runtime.remove_server("app1")
     assert left == []

@@ -19,7 +19,7 @@ MemberStatus = sys.modules[patroni_patches.Ha.__module__]._MemberStatus
 SEEN = """
 import signal
 from chandlery.central_baseline.servers.patroni_patches import (
-    on_sigquit, apply_patches, name_standbys, rewind, shutdown, statuses
+    on_sigquit, apply_patches, set_synchronous_standbys, rewind, shutdown, statuses
 )
 apply_patches()
 from patroni.ha import Ha
@@ -27,14 +27,14 @@ from patroni.postgresql.rewind import Rewind
 from patroni.postgresql.sync import SyncHandler
 print(Ha.fetch_nodes_statuses is statuses)
 print(Rewind.pg_rewind is rewind)
-print(SyncHandler.set_synchronous_standby_names is name_standbys)
+print(SyncHandler.set_synchronous_standby_names is set_synchronous_standbys)
 print(Ha.shutdown is not shutdown)  # until the cluster ends
 signal.signal(signal.SIGTERM, lambda *_: print(Ha.shutdown is shutdown))
 signal.raise_signal(signal.SIGQUIT)
 """
 
 
-def test_what_is_mended_takes_the_place_of_patroni_s_own() -> None:
+def test_applying_patches_replaces_the_patroni_methods() -> None:
     """This runs in a subprocess, because the patches last for the life of
     the process.
     """
@@ -46,7 +46,7 @@ def test_what_is_mended_takes_the_place_of_patroni_s_own() -> None:
 
 @pytest.mark.parametrize("ended", [True, False])
 @pytest.mark.parametrize("began", [True, False])
-def test_only_data_that_is_half_rewound_is_marked_as_damaged(
+def test_only_partially_rewound_data_is_marked_as_damaged(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, began: bool, ended: bool
 ) -> None:
     control = tmp_path / "global" / "pg_control"
@@ -54,15 +54,17 @@ def test_only_data_that_is_half_rewound_is_marked_as_damaged(
     control.write_bytes(b"control")
     segment = tmp_path / "segment"
     segment.write_bytes(b"log")
-    monkeypatch.setattr(patroni_patches, "CLOCK_S", -60.0 if not began else 60.0)
+    monkeypatch.setattr(
+        patroni_patches, "CLOCK_TOLERANCE_S", -60.0 if not began else 60.0
+    )
 
     def pg_rewind(patronis: object, connection: object) -> bool:
         os.utime(segment)
         return ended
 
-    monkeypatch.setattr(patroni_patches, "_REWIND", pg_rewind)
+    monkeypatch.setattr(patroni_patches, "_ORIGINAL_PG_REWIND", pg_rewind)
     patronis = SimpleNamespace(_postgresql=SimpleNamespace(data_dir=str(tmp_path)))
-    assert patroni_patches.rewind(patronis, {}) is ended
+    assert patroni_patches.run_pg_rewind(patronis, {}) is ended
     assert control.exists() == (ended or not began)
 
 
@@ -75,51 +77,63 @@ def status(timeline: int, position: int, in_recovery: bool = True) -> MemberStat
     ("theirs", "position", "is_ahead"),
     [(3, 500, False), (3, 5000, True), (2, 5000, False), (4, 500, True)],
 )
-def test_a_newer_timeline_is_ahead_of_a_longer_log(
+def test_newer_timeline_outranks_a_higher_wal_position(
     theirs: int, position: int, is_ahead: bool
 ) -> None:
     """The comparison is made by a standby on timeline 3 at position 1000."""
-    seen = patroni_patches.compared(status(theirs, position), 3)
+    seen = patroni_patches.rank_by_timeline(status(theirs, position), 3)
     assert (seen.wal_position > 1000) == is_ahead
     assert seen.wal_position > 0, "it runs, and has a vote"
 
 
-def test_who_does_not_run_or_leads_or_is_unknown_is_told_as_it_is() -> None:
+def test_status_of_down_leading_or_unknown_node_is_not_adjusted() -> None:
     down = status(2, 0)
-    assert patroni_patches.compared(down, 3) is down
+    assert patroni_patches.rank_by_timeline(down, 3) is down
     leading = status(2, 0, in_recovery=False)
-    assert patroni_patches.compared(leading, 3) is leading
+    assert patroni_patches.rank_by_timeline(leading, 3) is leading
     other = status(2, 70)
-    assert patroni_patches.compared(other, None) is other
+    assert patroni_patches.rank_by_timeline(other, None) is other
     unknown = MemberStatus.unknown(other.member)
-    assert patroni_patches.compared(unknown, 3) is unknown
+    assert patroni_patches.rank_by_timeline(unknown, 3) is unknown
 
 
 @pytest.mark.parametrize(
     ("names", "count", "passed"),
     [({"*"}, None, 1), ({"db2"}, None, None), (set(), None, None), ({"*"}, 2, 2)],
 )
-def test_a_new_cluster_asks_for_a_copy_from_the_start(
+def test_new_cluster_requires_a_synchronous_standby_from_the_start(
     monkeypatch: pytest.MonkeyPatch,
     names: set[str],
     count: int | None,
     passed: int | None,
 ) -> None:
-    monkeypatch.setattr(patroni_patches, "_NAME", lambda handler, names, count: count)
-    assert patroni_patches.name_standbys(None, names, count) == passed
+    monkeypatch.setattr(
+        patroni_patches,
+        "_ORIGINAL_SET_STANDBY_NAMES",
+        lambda handler, names, count: count,
+    )
+    assert patroni_patches.set_synchronous_standbys(None, names, count) == passed
 
 
-def test_a_primary_compares_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_standbys_adjust_wal_positions_by_timeline(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     other = status(2, 70)
-    monkeypatch.setattr(patroni_patches, "_STATUSES", lambda ha, members: [other])
+    monkeypatch.setattr(
+        patroni_patches, "_ORIGINAL_FETCH_STATUSES", lambda ha, members: [other]
+    )
     leads = SimpleNamespace(role="primary", get_replica_timeline=lambda: 3)
     follows = SimpleNamespace(role="replica", get_replica_timeline=lambda: 3)
-    assert patroni_patches.statuses(SimpleNamespace(state_handler=leads), []) == [other]
-    [seen] = patroni_patches.statuses(SimpleNamespace(state_handler=follows), [])
-    assert seen.wal_position == patroni_patches.BEHIND
+    assert patroni_patches.fetch_node_statuses(
+        SimpleNamespace(state_handler=leads), []
+    ) == [other]
+    [seen] = patroni_patches.fetch_node_statuses(
+        SimpleNamespace(state_handler=follows), []
+    )
+    assert seen.wal_position == patroni_patches.MIN_WAL_POSITION
 
 
-def test_the_end_of_all_stops_postgres_and_asks_nobody() -> None:
+def test_patched_shutdown_stops_postgres_without_contacting_other_nodes() -> None:
     """The test provides no lease store, so any attempt to contact one would fail."""
     done: list[str] = []
 
@@ -127,7 +141,7 @@ def test_the_end_of_all_stops_postgres_and_asks_nobody() -> None:
         done.append(f"stop, at most {stop_timeout} s")
         return True
 
-    patroni_patches.shutdown(
+    patroni_patches.shutdown_without_failover(
         SimpleNamespace(
             _async_executor=SimpleNamespace(cancel=lambda: done.append("cancel")),
             state_handler=SimpleNamespace(stop=stop),

@@ -11,18 +11,18 @@ import pytest
 
 from chandlery.central_baseline.servers.caches import ValkeyServer
 from chandlery.central_baseline.shop import catalogue_view as view
-from chandlery.central_baseline.shop.catalogue_view import Cache
-from chandlery.common.processes.children import Processes
+from chandlery.central_baseline.shop.catalogue_view import ReadThroughCache
+from chandlery.common.processes.children import ProcessManager
 from chandlery.common.processes.component import Component
-from chandlery.common.processes.meter import Meter
+from chandlery.common.processes.meter import ResourceMeter
 from tests.central_baseline.waiting import DEADLINE_S, until
 
 
 @pytest.fixture
 async def unit(tmp_path: Path) -> AsyncIterator[Component]:
     """Yield a running Valkey server."""
-    meter = Meter(str(tmp_path))
-    with Processes(meter.on_death) as processes:
+    meter = ResourceMeter(str(tmp_path))
+    with ProcessManager(meter.on_process_exit) as processes:
         server = ValkeyServer(tmp_path / "cache", tmp_path / "log")
         component = Component("cache", "cache", [server])
         component.attach(processes, meter)
@@ -34,18 +34,18 @@ async def unit(tmp_path: Path) -> AsyncIterator[Component]:
 @pytest.fixture
 async def cache(
     unit: Component, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[Cache]:
+) -> AsyncIterator[ReadThroughCache]:
     """Yield a cache with a long timeout, so that a busy machine never bypasses it."""
     monkeypatch.setattr(view, "CACHE_TIMEOUT_S", DEADLINE_S)
-    found = Cache(unit.servers[0].address)
+    found = ReadThroughCache(unit.servers[0].address)
     yield found
     await found.close()
 
 
 @pytest.fixture
-async def hasty(unit: Component) -> AsyncIterator[Cache]:
+async def hasty(unit: Component) -> AsyncIterator[ReadThroughCache]:
     """Yield a cache with the default timeout."""
-    found = Cache(unit.servers[0].address)
+    found = ReadThroughCache(unit.servers[0].address)
     yield found
     await found.close()
 
@@ -65,14 +65,14 @@ class Source:
         return value
 
 
-async def test_what_is_cached_is_read_once(cache: Cache) -> None:
+async def test_cached_value_is_loaded_only_once(cache: ReadThroughCache) -> None:
     source = Source()
     values = [await cache.fetch("x", 60, source.read) for _ in range(5)]
     assert (values, source.reads) == ([b"1"] * 5, 1)
     assert (cache.hits, cache.misses) == (4, 1)
 
 
-async def test_many_misses_at_once_ask_once(cache: Cache) -> None:
+async def test_concurrent_cache_misses_share_one_load(cache: ReadThroughCache) -> None:
     source = Source()
     source.gate.clear()
     first = asyncio.create_task(cache.fetch("x", 60, source.read))
@@ -83,7 +83,9 @@ async def test_many_misses_at_once_ask_once(cache: Cache) -> None:
     assert source.reads == 1
 
 
-async def test_more_readers_than_connections_wait_for_one(cache: Cache) -> None:
+async def test_cache_works_with_more_readers_than_connections(
+    cache: ReadThroughCache,
+) -> None:
     source = Source()
     names = [str(number) for number in range(2 * view.CACHE_CONNECTIONS)]
     for _ in range(2):
@@ -91,14 +93,16 @@ async def test_more_readers_than_connections_wait_for_one(cache: Cache) -> None:
     assert source.reads == len(names)
 
 
-async def test_forgotten_is_read_again(cache: Cache) -> None:
+async def test_invalidated_cache_entry_is_loaded_again(cache: ReadThroughCache) -> None:
     source = Source()
     await cache.fetch("x", 60, source.read)
-    await cache.forget("x")
+    await cache.invalidate("x")
     assert await cache.fetch("x", 60, source.read) == b"2"
 
 
-async def test_an_entry_s_life_counts_from_before_its_read(cache: Cache) -> None:
+async def test_cache_ttl_counts_from_the_start_of_the_load(
+    cache: ReadThroughCache,
+) -> None:
     # A read that started before a change and ended after it must expire soon.
     source = Source()
     source.gate.clear()
@@ -111,7 +115,7 @@ async def test_an_entry_s_life_counts_from_before_its_read(cache: Cache) -> None
     assert await cache.fetch("x", 0.3, source.read) == b"2"
 
 
-async def test_a_failed_read_is_told_to_all_who_wait_and_not_kept(cache: Cache) -> None:
+async def test_failed_load_raises_and_is_not_cached(cache: ReadThroughCache) -> None:
     async def fail() -> bytes:
         await asyncio.sleep(0)
         raise LookupError("no database")
@@ -122,8 +126,8 @@ async def test_a_failed_read_is_told_to_all_who_wait_and_not_kept(cache: Cache) 
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-async def test_a_dead_or_stalled_cache_falls_through(
-    unit: Component, hasty: Cache, number: signal.Signals
+async def test_reads_bypass_a_dead_or_stalled_cache(
+    unit: Component, hasty: ReadThroughCache, number: signal.Signals
 ) -> None:
     source = Source()
     await hasty.fetch("x", 60, source.read)
@@ -132,17 +136,17 @@ async def test_a_dead_or_stalled_cache_falls_through(
     async with asyncio.timeout(5):
         assert await hasty.fetch("x", 60, source.read) == b"2"
         assert await hasty.fetch("x", 60, source.read) == b"3"
-        await hasty.forget("x")
+        await hasty.invalidate("x")
 
 
-async def test_without_a_socket_there_is_no_cache() -> None:
-    source, none = Source(), Cache(None)
+async def test_cache_without_an_address_loads_every_time() -> None:
+    source, none = Source(), ReadThroughCache(None)
     assert [await none.fetch("x", 60, source.read) for _ in range(2)] == [b"1", b"2"]
     assert not await none.is_alive()
 
 
-async def test_a_cache_that_does_not_close_in_time_is_no_failure(
-    hasty: Cache, monkeypatch: pytest.MonkeyPatch
+async def test_cache_close_ignores_a_timeout(
+    hasty: ReadThroughCache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def never(self: asyncio.StreamWriter) -> None:
         await asyncio.Event().wait()

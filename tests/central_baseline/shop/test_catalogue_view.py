@@ -8,12 +8,16 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from chandlery.central_baseline.db import database
-from chandlery.central_baseline.db.catalogue import NEWEST_ORDERS
+from chandlery.central_baseline.db.catalogue import NEWEST_ORDER_COUNT
 from chandlery.central_baseline.db.database import DatabaseUnavailable, ReadRouter
 from chandlery.central_baseline.shop import catalogue_view
-from chandlery.central_baseline.shop.catalogue_view import Cache, CatalogueView, Sale
+from chandlery.central_baseline.shop.catalogue_view import (
+    CatalogueView,
+    ReadThroughCache,
+    Sale,
+)
 from chandlery.central_baseline.web.app import make_services, public_app
-from chandlery.central_baseline.web.messages import draw_catalogue, take_stock
+from chandlery.central_baseline.web.messages import serialize_catalogue, subtract_stock
 from chandlery.central_baseline.web.settings import WebSettings
 from chandlery.shop_contract.rules import Catalogue, Design
 from tests.central_baseline.client import no_database
@@ -33,13 +37,13 @@ class Cluster:
         self.primary = Node(100, standby=False, version=1)
         self.nodes = [Node(None), Node(100, version=1), Node(100, version=1)]
         self.reads = ReadRouter(self.primary, self.nodes)
-        self.view = CatalogueView(self.reads, Cache(None), version_of)
+        self.view = CatalogueView(self.reads, ReadThroughCache(None), version_of)
 
     async def loses_its_majority(self) -> None:
         """Make all nodes unresponsive, as when the primary loses its majority."""
         for node in (self.primary, *self.nodes):
             node.position = None
-        await self.reads.look()
+        await self.reads.check_replicas()
 
     def demotes_its_primary(self) -> None:
         """Bring the primary back read-only, with WAL beyond what it
@@ -49,73 +53,75 @@ class Cluster:
 
     async def shows(self, written_ago_s: float | None = None) -> tuple[str, bool]:
         """Return the catalogue version served, and whether it is marked as stale."""
-        reader = self.reads.reader(0, written_ago_s)
-        shown = await self.view.show(reader, written_ago_s)
+        reader = self.reads.choose_reader(0, written_ago_s)
+        shown = await self.view.read_with_fallback(reader, written_ago_s)
         return shown.document.decode(), shown.age_s is not None
 
 
 @pytest.fixture(autouse=True)
 def long_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lengthen the timers, so that none expires on a slow machine."""
-    monkeypatch.setattr(catalogue_view, "SHARED_READ_S", 60.0)
+    monkeypatch.setattr(catalogue_view, "COALESCED_READ_TTL_S", 60.0)
     monkeypatch.setattr(catalogue_view, "READ_TIMEOUT_S", 60.0)
-    monkeypatch.setattr(database, "FRESH_S", 60.0)
+    monkeypatch.setattr(database, "REPLICA_FRESHNESS_S", 60.0)
     monkeypatch.setattr(database, "CHECK_TIMEOUT_S", 60.0)
 
 
 @pytest.fixture
 async def cluster() -> Cluster:
     found = Cluster()
-    await found.reads.look()
-    await found.reads.look()
-    await found.view.copy()
+    await found.reads.check_replicas()
+    await found.reads.check_replicas()
+    await found.view.refresh_fallback_copy()
     return found
 
 
-async def test_while_a_primary_answers_no_age_is_said(cluster: Cluster) -> None:
+async def test_catalogue_from_the_primary_has_no_age(cluster: Cluster) -> None:
     assert await cluster.shows() == ("1", False)
     assert await cluster.shows(written_ago_s=0.0) == ("1", False)
 
 
-async def test_without_any_node_the_copy_is_shown_with_its_age(
+async def test_in_memory_catalogue_is_served_with_age_when_all_nodes_fail(
     cluster: Cluster,
 ) -> None:
     before = time.monotonic()
-    await cluster.view.copy()
+    await cluster.view.refresh_fallback_copy()
     between = time.monotonic()
     await cluster.loses_its_majority()
     later = time.monotonic()
-    shown = await cluster.view.show(cluster.primary, None)
+    shown = await cluster.view.read_with_fallback(cluster.primary, None)
     assert shown.document == b"1"
     assert shown.age_s is not None
     assert later - between <= shown.age_s <= time.monotonic() - before
 
 
-async def test_a_demoted_primary_is_better_than_the_copy(cluster: Cluster) -> None:
+async def test_demoted_primary_is_preferred_over_the_in_memory_catalogue(
+    cluster: Cluster,
+) -> None:
     await cluster.loses_its_majority()
     cluster.demotes_its_primary()
-    await cluster.reads.look()
+    await cluster.reads.check_replicas()
     assert await cluster.shows() == ("2", True)
 
 
-async def test_whoever_wrote_waits_for_the_demoted_primary(
+async def test_recent_writer_waits_for_the_demoted_primary(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(catalogue_view, "WAIT_S", 60.0)
+    monkeypatch.setattr(catalogue_view, "FAILOVER_WAIT_S", 60.0)
     await cluster.loses_its_majority()
     shown = asyncio.create_task(cluster.shows(written_ago_s=0.0))
     await asyncio.sleep(0)
     assert not shown.done()
     cluster.demotes_its_primary()
-    await cluster.reads.look()
+    await cluster.reads.check_replicas()
     assert await shown == ("2", True)
 
 
-async def test_whoever_wrote_is_not_shown_what_was_before(
+async def test_recent_writer_is_never_served_an_older_catalogue(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(catalogue_view, "WAIT_S", 0.0)
-    monkeypatch.setattr(catalogue_view, "RETRY_S", 0.0)
+    monkeypatch.setattr(catalogue_view, "FAILOVER_WAIT_S", 0.0)
+    monkeypatch.setattr(catalogue_view, "RETRY_INTERVAL_S", 0.0)
     await cluster.loses_its_majority()
     with pytest.raises(DatabaseUnavailable):
         await cluster.shows(written_ago_s=0.0)
@@ -123,21 +129,21 @@ async def test_whoever_wrote_is_not_shown_what_was_before(
     assert await cluster.shows(written_ago_s=60.0) == ("1", True)
 
 
-async def test_nothing_is_shown_that_is_too_old(
+async def test_fallback_catalogue_beyond_the_maximum_age_is_not_served(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(catalogue_view, "WAIT_S", 0.0)
-    monkeypatch.setattr(catalogue_view, "RETRY_S", 0.0)
+    monkeypatch.setattr(catalogue_view, "FAILOVER_WAIT_S", 0.0)
+    monkeypatch.setattr(catalogue_view, "RETRY_INTERVAL_S", 0.0)
     await cluster.loses_its_majority()
     cluster.demotes_its_primary()
-    await cluster.reads.look()
+    await cluster.reads.check_replicas()
     for module in (catalogue_view, database):
-        monkeypatch.setattr(module, "LAST_RESORT_S", 0.0)
+        monkeypatch.setattr(module, "MAX_FALLBACK_AGE_S", 0.0)
     with pytest.raises(DatabaseUnavailable):
         await cluster.shows()
 
 
-async def test_a_primary_that_does_not_answer_in_time_is_not_waited_for(
+async def test_primary_read_timeout_falls_back_to_the_stale_catalogue(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Silent(Node):
@@ -145,31 +151,33 @@ async def test_a_primary_that_does_not_answer_in_time_is_not_waited_for(
             return await asyncio.Event().wait() and []
 
     monkeypatch.setattr(catalogue_view, "READ_TIMEOUT_S", 0.0)
-    shown = await cluster.view.show(Silent(100), None)
+    shown = await cluster.view.read_with_fallback(Silent(100), None)
     assert (shown.document, shown.age_s is not None) == (b"1", True)
 
 
-async def test_the_only_database_of_a_rung_hides_nothing() -> None:
+async def test_single_database_topology_has_no_catalogue_fallback() -> None:
     only = Node(100, standby=False)
-    view = CatalogueView(ReadRouter(only), Cache(None), version_of)
-    await view.keep()  # With nothing to maintain, this returns.
-    assert (await view.show(only, None)).document == b"0"
-    await view.copy()
+    view = CatalogueView(ReadRouter(only), ReadThroughCache(None), version_of)
+    await view.refresh_fallback_loop()  # With nothing to maintain, this returns.
+    assert (await view.read_with_fallback(only, None)).document == b"0"
+    await view.refresh_fallback_copy()
     only.position = None
     with pytest.raises(DatabaseUnavailable):
-        await view.show(only, None)
+        await view.read_with_fallback(only, None)
 
 
-async def test_one_read_serves_a_moment_until_somebody_has_changed_something() -> None:
+async def test_shared_catalogue_read_is_reused_until_a_change() -> None:
     only = Node(100, standby=False)
-    view = CatalogueView(ReadRouter(only), Cache(None), version_of)
+    view = CatalogueView(ReadRouter(only), ReadThroughCache(None), version_of)
 
     async def shown(written_ago_s: float | None = None) -> str:
-        return (await view.shared(only, written_ago_s)).document.decode()
+        return (await view.read_coalesced(only, written_ago_s)).document.decode()
 
     assert [await shown() for _ in range(3)] == ["0"] * 3
     assert only.asked == 1
-    for only.version, change in enumerate((view.stock_changed, view.forget), start=1):
+    for only.version, change in enumerate(
+        (view.on_stock_changed, view.invalidate), start=1
+    ):
         done = change()
         if done is not None:
             await done
@@ -179,32 +187,36 @@ async def test_one_read_serves_a_moment_until_somebody_has_changed_something() -
     assert only.asked == 4
 
 
-async def test_with_standbys_a_purchase_is_shown_at_once_to_who_made_it(
+async def test_buyer_sees_stock_change_immediately_with_standbys(
     cluster: Cluster,
 ) -> None:
     async def shown(written_ago_s: float | None) -> bytes:
-        reader = cluster.reads.reader(0, written_ago_s)
-        return (await cluster.view.shared(reader, written_ago_s)).document
+        reader = cluster.reads.choose_reader(0, written_ago_s)
+        return (await cluster.view.read_coalesced(reader, written_ago_s)).document
 
     assert await shown(None) == b"1"
     for node in (cluster.primary, *cluster.nodes):
         node.version = 2
-    cluster.view.stock_changed()
+    cluster.view.on_stock_changed()
     assert await shown(None) == b"1"
     assert await shown(0.0) == b"2"
 
 
-async def test_a_shared_copy_hides_no_outage(cluster: Cluster) -> None:
-    assert not (await cluster.view.shared(cluster.primary, None)).age_s
+async def test_shared_catalogue_read_reports_its_age_during_an_outage(
+    cluster: Cluster,
+) -> None:
+    assert not (await cluster.view.read_coalesced(cluster.primary, None)).age_s
     await cluster.loses_its_majority()
-    assert (await cluster.view.shared(cluster.primary, None)).age_s is not None
+    assert (await cluster.view.read_coalesced(cluster.primary, None)).age_s is not None
 
 
-async def test_the_age_is_told_to_who_asks_over_http(cluster: Cluster) -> None:
+async def test_stale_catalogue_response_has_an_age_header(cluster: Cluster) -> None:
     services = make_services(WebSettings("app1", "", 0, "", 0, "", no_database()))
     services.reads = cluster.reads
-    services.catalogue = CatalogueView(cluster.reads, services.cache, draw_catalogue)
-    await services.catalogue.copy()
+    services.catalogue = CatalogueView(
+        cluster.reads, services.cache, serialize_catalogue
+    )
+    await services.catalogue.refresh_fallback_copy()
     async with TestClient(TestServer(public_app(services))) as client:
         async with client.get("/api/catalogue") as reply:
             assert (reply.status, "Age" in reply.headers) == (200, False)
@@ -231,25 +243,28 @@ class Shelf(Node):
         self.may_answer = asyncio.Event()
         self.may_answer.set()
         self.view = CatalogueView(
-            ReadRouter(self), Cache(None), draw_catalogue, take_stock
+            ReadRouter(self),
+            ReadThroughCache(None),
+            serialize_catalogue,
+            subtract_stock,
         )
 
     async def read(self, sql: str, *values: object) -> list[object]:
         skus = [["0", "0", "0", "5", str(1000 - len(self.orders))]]
-        newest = sorted(self.orders, reverse=True)[:NEWEST_ORDERS]
+        newest = sorted(self.orders, reverse=True)[:NEWEST_ORDER_COUNT]
         [row] = await super().read(sql)
         await self.may_answer.wait()
         return [{**row, "skus": skus, "newest": newest}]
 
     def acknowledge(self, order_id: int) -> None:
-        self.view.sold(Sale(order_id, Design(0, 0, 0), 1))
+        self.view.record_sale(Sale(order_id, Design(0, 0, 0), 1))
 
     async def stock(self) -> int:
-        shown = await self.view.shared(self, None)
+        shown = await self.view.read_coalesced(self, None)
         return json.loads(shown.document)["skus"][0]["stock"]
 
 
-async def test_purchases_are_shown_immediately_without_a_query() -> None:
+async def test_purchases_reduce_displayed_stock_without_a_query() -> None:
     shelf = Shelf()
     assert await shelf.stock() == 1000
     for order_id in range(1, 200):
@@ -273,7 +288,7 @@ async def test_a_purchase_that_overlaps_a_read_is_subtracted_exactly_once() -> N
     assert (await shelf.stock(), shelf.asked) == (998, 1)
 
 
-async def test_a_purchase_that_a_copy_may_contain_causes_a_new_read() -> None:
+async def test_purchase_possibly_included_in_the_cache_triggers_a_new_read() -> None:
     shelf = Shelf()
     shelf.orders += range(1, 101)
     assert await shelf.stock() == 900

@@ -8,8 +8,8 @@ import pytest
 from chandlery.central_baseline.db.database import Overloaded
 from chandlery.central_baseline.shop import selling
 from chandlery.central_baseline.shop.selling import (
-    BUSY,
-    FULL_GROUP,
+    FULL_GROUP_SIZE,
+    LINGER_THRESHOLD,
     MAX_GROUP_SIZE,
     GroupCommit,
 )
@@ -46,18 +46,18 @@ async def commits() -> Commits:
 
 def shared(monkeypatch: pytest.MonkeyPatch, commits: Commits) -> GroupCommit[int, int]:
     """Return a GroupCommit that allows only one group in flight."""
-    monkeypatch.setattr(selling, "MAX_GROUPS", 1)
+    monkeypatch.setattr(selling, "MAX_CONCURRENT_COMMITS", 1)
     return GroupCommit(commits.commit)
 
 
-async def test_who_comes_during_a_commit_shares_the_next_one(
+async def test_writes_arriving_during_a_commit_share_the_next_commit(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gathered = shared(monkeypatch, commits)
-    sent = [asyncio.create_task(gathered.send(0))]
+    sent = [asyncio.create_task(gathered.submit(0))]
     await commits.next()
     sent += [
-        asyncio.create_task(gathered.send(n)) for n in range(1, MAX_GROUP_SIZE + 3)
+        asyncio.create_task(gathered.submit(n)) for n in range(1, MAX_GROUP_SIZE + 3)
     ]
     for number in range(3):
         commits.ends[number].set()
@@ -73,21 +73,21 @@ async def test_who_comes_during_a_commit_shares_the_next_one(
     ]
 
 
-async def test_an_ordinary_commit_is_not_overtaken(
+async def test_second_commit_starts_early_only_for_a_full_batch(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(selling, "OVERTAKE_S", 60)
+    monkeypatch.setattr(selling, "SLOW_COMMIT_S", 60)
     gathered = GroupCommit(commits.commit)
-    sent = [asyncio.create_task(gathered.send(0))]
+    sent = [asyncio.create_task(gathered.submit(0))]
     await commits.next()
     for number in (2, 4):  # one after the other
-        sent.append(asyncio.create_task(gathered.send(number)))
+        sent.append(asyncio.create_task(gathered.submit(number)))
         await asyncio.sleep(0)
     commits.ends[0].set()
     await commits.next()
     assert commits.groups == [[0], [2, 4]]
-    more = range(6, 6 + 2 * FULL_GROUP, 2)  # A full group starts without waiting.
-    sent += [asyncio.create_task(gathered.send(number)) for number in more]
+    more = range(6, 6 + 2 * FULL_GROUP_SIZE, 2)  # A full group starts without waiting.
+    sent += [asyncio.create_task(gathered.submit(number)) for number in more]
     await commits.next()
     assert commits.groups == [[0], [2, 4], [*more]]
     for end in commits.ends:
@@ -99,23 +99,23 @@ async def send_together(
     gathered: GroupCommit[int, int], commits: Commits, numbers: Sequence[int]
 ) -> None:
     """Send all the numbers concurrently and let their group finish."""
-    sent = [asyncio.create_task(gathered.send(number)) for number in numbers]
+    sent = [asyncio.create_task(gathered.submit(number)) for number in numbers]
     await commits.next()
     commits.ends[-1].set()
     await asyncio.gather(*sent)
 
 
-async def test_as_many_as_there_were_before_share_a_commit_again(
+async def test_commit_lingers_until_the_previous_batch_size_is_reached(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(selling, "LINGER_S", 60)
     gathered = GroupCommit(commits.commit)
-    many = range(0, 2 * BUSY, 2)
+    many = range(0, 2 * LINGER_THRESHOLD, 2)
     await send_together(gathered, commits, many)
     sent = []
     for number in many:  # one after the other
         assert commits.groups == [[*many]]
-        sent.append(asyncio.create_task(gathered.send(number)))
+        sent.append(asyncio.create_task(gathered.submit(number)))
         await asyncio.sleep(0)
     await commits.next()
     commits.ends[-1].set()
@@ -123,11 +123,11 @@ async def test_as_many_as_there_were_before_share_a_commit_again(
     assert commits.groups == [[*many], [*many]]
 
 
-async def test_who_does_not_come_again_is_waited_for_once(
+async def test_commit_stops_lingering_after_the_load_drops(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gathered = GroupCommit(commits.commit)
-    many = range(0, 2 * BUSY, 2)
+    many = range(0, 2 * LINGER_THRESHOLD, 2)
     await send_together(gathered, commits, many)
     await send_together(gathered, commits, [2])
     monkeypatch.setattr(selling, "LINGER_S", 60)
@@ -135,11 +135,11 @@ async def test_who_does_not_come_again_is_waited_for_once(
     assert commits.groups == [[*many], [2], [4]]
 
 
-async def test_a_slow_commit_keeps_nobody_waiting(commits: Commits) -> None:
+async def test_slow_commit_does_not_block_later_writes(commits: Commits) -> None:
     gathered = GroupCommit(commits.commit)
-    slow = asyncio.create_task(gathered.send(0))
+    slow = asyncio.create_task(gathered.submit(0))
     await commits.next()
-    next_one = asyncio.create_task(gathered.send(2))
+    next_one = asyncio.create_task(gathered.submit(2))
     await commits.next()
     commits.ends[1].set()
     assert await next_one == 2
@@ -148,49 +148,49 @@ async def test_a_slow_commit_keeps_nobody_waiting(commits: Commits) -> None:
     assert await slow == 0
 
 
-async def test_who_finds_no_place_in_time_was_certainly_not_sent(
+async def test_write_that_times_out_in_the_queue_is_never_sent(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(selling, "WAIT_S", 0.0)
+    monkeypatch.setattr(selling, "QUEUE_TIMEOUT_S", 0.0)
     gathered = shared(monkeypatch, commits)
-    slow = asyncio.create_task(gathered.send(0))
+    slow = asyncio.create_task(gathered.submit(0))
     await commits.next()
     with pytest.raises(Overloaded):
-        await gathered.send(2)
+        await gathered.submit(2)
     commits.ends[0].set()
     assert await slow == 0
     assert commits.groups == [[0]]
 
 
-async def test_slow_commits_that_filled_all_places_leave_the_next_one_free(
+async def test_commit_slot_is_reusable_after_slow_commits_filled_all_slots(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(selling, "MAX_GROUPS", 2)
-    monkeypatch.setattr(selling, "OVERTAKE_S", 0.001)
-    monkeypatch.setattr(selling, "WAIT_S", 0.05)
+    monkeypatch.setattr(selling, "MAX_CONCURRENT_COMMITS", 2)
+    monkeypatch.setattr(selling, "SLOW_COMMIT_S", 0.001)
+    monkeypatch.setattr(selling, "QUEUE_TIMEOUT_S", 0.05)
     gathered = GroupCommit(commits.commit)
     slow = []
     for _ in range(2):
-        slow.append(asyncio.create_task(gathered.send(0)))
+        slow.append(asyncio.create_task(gathered.submit(0)))
         await commits.next()
     with pytest.raises(Overloaded):
-        await gathered.send(2)
+        await gathered.submit(2)
     commits.ends[0].set()
     await slow[0]
-    later = asyncio.create_task(gathered.send(4))
+    later = asyncio.create_task(gathered.submit(4))
     await commits.next()
     for end in commits.ends:
         end.set()
     assert [await later, await slow[1]] == [4, 0]
 
 
-async def test_what_breaks_a_group_is_told_to_all_of_it_and_nobody_else(
+async def test_commit_failure_affects_only_the_writes_in_its_batch(
     commits: Commits,
 ) -> None:
     gathered = GroupCommit(commits.commit)
-    broken, with_it = (asyncio.create_task(gathered.send(n)) for n in (99, 2))
+    broken, with_it = (asyncio.create_task(gathered.submit(n)) for n in (99, 2))
     await commits.next()
-    other = asyncio.create_task(gathered.send(4))
+    other = asyncio.create_task(gathered.submit(4))
     await commits.next()
     for end in commits.ends:
         end.set()
@@ -200,9 +200,11 @@ async def test_what_breaks_a_group_is_told_to_all_of_it_and_nobody_else(
     assert await other == 4
 
 
-async def test_who_hangs_up_takes_nothing_from_the_others(commits: Commits) -> None:
+async def test_cancelled_caller_does_not_affect_others_in_its_batch(
+    commits: Commits,
+) -> None:
     gathered = GroupCommit(commits.commit)
-    sent = [asyncio.create_task(gathered.send(number)) for number in (0, 2)]
+    sent = [asyncio.create_task(gathered.submit(number)) for number in (0, 2)]
     await commits.next()
     sent[0].cancel()
     commits.ends[0].set()

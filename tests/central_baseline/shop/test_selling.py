@@ -8,17 +8,17 @@ from dataclasses import replace
 import pytest
 
 from chandlery.central_baseline.db.accounts import Account
-from chandlery.central_baseline.db.orders import Purchase, Snapshot
-from chandlery.central_baseline.shop.catalogue_view import SharedRead
-from chandlery.central_baseline.shop.selling import decide, may_read
+from chandlery.central_baseline.db.orders import Purchase, PurchaseSnapshot
+from chandlery.central_baseline.shop.catalogue_view import CoalescedRead
+from chandlery.central_baseline.shop.selling import can_read_order, validate_purchase
 from chandlery.shop_contract.rules import (
     Design,
     OrderRequest,
     Party,
-    Placed,
+    PlacedOrder,
+    PlacementContext,
     Reason,
     Rejected,
-    Situation,
     Sku,
     Status,
     place,
@@ -28,11 +28,11 @@ from chandlery.shop_contract.rules.reasons import MOULD_WINDOW_S, PAY_WINDOW_S
 DESIGN = Design(0, 0, 0)
 ALICE = Account(7, "alice", frozenset())
 REQUEST = OrderRequest(DESIGN, 2, 100, b"\x01" * 32)
-SEEN = Snapshot(3, False, False, True, Sku(DESIGN, 100, 5))
+SEEN = PurchaseSnapshot(3, False, False, True, Sku(DESIGN, 100, 5))
 
 
-def test_a_purchase_is_paid_and_its_window_is_the_moulder_s() -> None:
-    decided = decide(ALICE, REQUEST, 200, SEEN)
+def test_paid_purchase_gets_the_moulding_deadline() -> None:
+    decided = validate_purchase(ALICE, REQUEST, 200, SEEN)
     assert isinstance(decided, Purchase)
     order = decided.placed.order
     assert (order.status, order.deadline_s) == (Status.PAID, MOULD_WINDOW_S)
@@ -40,8 +40,8 @@ def test_a_purchase_is_paid_and_its_window_is_the_moulder_s() -> None:
     assert decided.delivery is None
 
 
-def test_without_money_it_waits_for_it() -> None:
-    decided = decide(ALICE, REQUEST, None, SEEN)
+def test_unpaid_purchase_gets_the_payment_deadline() -> None:
+    decided = validate_purchase(ALICE, REQUEST, None, SEEN)
     assert isinstance(decided, Purchase)
     order = decided.placed.order
     assert (order.status, order.deadline_s) == (Status.PLACED, PAY_WINDOW_S)
@@ -58,16 +58,18 @@ def test_without_money_it_waits_for_it() -> None:
         (SEEN, 199, Reason.WRONG_PAYMENT),
     ],
 )
-def test_the_rules_refuse(seen: Snapshot, payment: int, reason: Reason) -> None:
-    assert decide(ALICE, REQUEST, payment, seen) == Rejected(reason)
+def test_purchase_that_breaks_a_business_rule_is_rejected(
+    seen: PurchaseSnapshot, payment: int, reason: Reason
+) -> None:
+    assert validate_purchase(ALICE, REQUEST, payment, seen) == Rejected(reason)
 
 
-def test_an_order_is_read_by_its_buyer_and_by_staff_only() -> None:
-    placed = place(REQUEST, "7", SEEN.sku, Situation(3, has_profile=True), 0)
-    assert isinstance(placed, Placed)
-    assert may_read(ALICE, placed.order)
-    assert not may_read(Account(8, "eve", frozenset()), placed.order)
-    assert may_read(Account(9, "carl", frozenset({Party.COURIER})), placed.order)
+def test_only_buyer_and_staff_can_read_an_order() -> None:
+    placed = place(REQUEST, "7", SEEN.sku, PlacementContext(3, has_profile=True), 0)
+    assert isinstance(placed, PlacedOrder)
+    assert can_read_order(ALICE, placed.order)
+    assert not can_read_order(Account(8, "eve", frozenset()), placed.order)
+    assert can_read_order(Account(9, "carl", frozenset({Party.COURIER})), placed.order)
 
 
 # Concurrent readers share one read, unless they need a newer value.
@@ -96,8 +98,8 @@ async def source() -> Source:
     return Source()
 
 
-async def test_all_who_come_during_a_read_share_it(source: Source) -> None:
-    moment = SharedRead[int](60)
+async def test_concurrent_callers_share_one_read(source: Source) -> None:
+    moment = CoalescedRead[int](60)
     readers = [asyncio.create_task(moment.get(source.read, ANY)) for _ in range(100)]
     await asyncio.sleep(0)
     source.may_end.set()
@@ -105,16 +107,16 @@ async def test_all_who_come_during_a_read_share_it(source: Source) -> None:
     assert await moment.get(source.read, ANY) == 1
 
 
-async def test_when_the_moment_is_over_it_is_read_anew(source: Source) -> None:
+async def test_shared_read_is_repeated_after_its_ttl(source: Source) -> None:
     source.may_end.set()
-    moment = SharedRead[int](0)
+    moment = CoalescedRead[int](0)
     assert [await moment.get(source.read, ANY) for _ in range(3)] == [1, 2, 3]
 
 
-async def test_what_was_read_before_an_event_is_not_shown_after_it(
+async def test_read_started_before_a_change_is_not_reused_after_it(
     source: Source,
 ) -> None:
-    moment = SharedRead[int](60)
+    moment = CoalescedRead[int](60)
     early = asyncio.create_task(moment.get(source.read, ANY))
     await asyncio.sleep(0)
     event = time.monotonic()
@@ -126,8 +128,8 @@ async def test_what_was_read_before_an_event_is_not_shown_after_it(
     assert await asyncio.gather(*late) == [2] * 3
 
 
-async def test_who_hangs_up_does_not_end_the_others_read(source: Source) -> None:
-    moment = SharedRead[int](60)
+async def test_cancelled_caller_does_not_cancel_the_shared_read(source: Source) -> None:
+    moment = CoalescedRead[int](60)
     first, second = (asyncio.create_task(moment.get(source.read, ANY)) for _ in "12")
     await asyncio.sleep(0)
     first.cancel()
@@ -135,9 +137,11 @@ async def test_who_hangs_up_does_not_end_the_others_read(source: Source) -> None
     assert await second == 1
 
 
-async def test_a_failure_is_told_to_all_and_not_kept(source: Source) -> None:
+async def test_failed_shared_read_raises_for_all_callers_and_is_not_cached(
+    source: Source,
+) -> None:
     source.began = 12
-    moment = SharedRead[int](60)
+    moment = CoalescedRead[int](60)
     readers = [asyncio.create_task(moment.get(source.read, ANY)) for _ in range(2)]
     await asyncio.sleep(0)
     source.may_end.set()

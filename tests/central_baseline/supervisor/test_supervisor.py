@@ -10,27 +10,31 @@ from typing import Any
 import pytest
 
 from chandlery.central_baseline.errors import CentralError
-from chandlery.central_baseline.supervisor import Plan, Supervisor
-from chandlery.common.processes.children import Processes
+from chandlery.central_baseline.supervisor import DeploymentPlan, Supervisor
+from chandlery.common.processes.children import ProcessManager
 from chandlery.common.processes.component import Component
-from chandlery.common.processes.control import MAX_LINE, ControlServer, ask
-from chandlery.common.processes.meter import Meter
+from chandlery.common.processes.control import (
+    MAX_REQUEST_BYTES,
+    ControlServer,
+    request_once,
+)
+from chandlery.common.processes.meter import ResourceMeter
 from chandlery.common.processes.supervisor import RESTART_AFTER_S
 from tests.common.processes.plain import DIE, SLEEP, PlainServer
 
 
 @pytest.fixture
 async def control(
-    processes: Processes, meter: Meter, tmp_path: Path
+    processes: ProcessManager, meter: ResourceMeter, tmp_path: Path
 ) -> AsyncIterator[Path]:
     """Yield the control socket of a supervisor with components a and b."""
     stages = [
         [Component(name, "web", [PlainServer(SLEEP, tmp_path / name)])] for name in "ab"
     ]
-    plan = Plan("test", [stages], [], [], "none", {})
+    plan = DeploymentPlan("test", [stages], [], [], "none", {})
     supervisor = Supervisor(plan, processes, meter)
     socket = tmp_path / "control.sock"
-    server = ControlServer(socket, supervisor.handle)
+    server = ControlServer(socket, supervisor.handle_request)
     await server.open()
     await supervisor.start()
     yield socket
@@ -39,7 +43,7 @@ async def control(
 
 
 async def entry(control: Path, name: str) -> dict[str, Any]:
-    listing = await ask(control, "list")
+    listing = await request_once(control, "list")
     return next(e for e in listing["components"] if e["name"] == name)
 
 
@@ -52,7 +56,7 @@ async def until(control: Path, name: str, state: str) -> dict[str, Any]:
         return found
 
 
-async def test_list_has_every_field_of_the_seam(control: Path) -> None:
+async def test_list_response_has_all_component_fields(control: Path) -> None:
     listed = await entry(control, "a")
     assert set(listed) == {
         "name",
@@ -71,10 +75,12 @@ async def test_list_has_every_field_of_the_seam(control: Path) -> None:
     assert (listed["state"], listed["exit"], listed["restarts"]) == ("running", None, 0)
 
 
-async def test_the_dead_are_restarted_by_their_own_policy(control: Path) -> None:
+async def test_killed_component_is_restarted_by_the_restart_policy(
+    control: Path,
+) -> None:
     before = await entry(control, "a")
     began = time.monotonic()
-    killed = await ask(control, "kill", component="a", restart_after_s=None)
+    killed = await request_once(control, "kill", component="a", restart_after_s=None)
     assert killed["state"] == "dead"
     after = await until(control, "a", "running")
     assert time.monotonic() - began >= RESTART_AFTER_S
@@ -83,25 +89,27 @@ async def test_the_dead_are_restarted_by_their_own_policy(control: Path) -> None
     assert (await entry(control, "b"))["restarts"] == 0
 
 
-async def test_who_is_told_to_stay_down_waits_for_restart(control: Path) -> None:
-    await ask(control, "kill", component="a", restart_after_s=-1)
-    await ask(control, "kill", component="b", restart_after_s=0)
+async def test_negative_restart_delay_keeps_component_down_until_restart(
+    control: Path,
+) -> None:
+    await request_once(control, "kill", component="a", restart_after_s=-1)
+    await request_once(control, "kill", component="b", restart_after_s=0)
     await until(control, "b", "running")
     assert (await entry(control, "a"))["state"] == "dead"
-    await ask(control, "restart", component="a")
+    await request_once(control, "restart", component="a")
     assert (await entry(control, "a"))["state"] == "running"
 
 
-async def test_pause_and_resume_are_seen_in_the_state(control: Path) -> None:
-    await ask(control, "pause", component="a")
+async def test_pause_and_resume_update_the_component_state(control: Path) -> None:
+    await request_once(control, "pause", component="a")
     assert (await entry(control, "a"))["state"] == "paused"
-    await ask(control, "resume", component="a")
+    await request_once(control, "resume", component="a")
     assert (await entry(control, "a"))["state"] == "running"
 
 
 async def test_a_paused_component_can_be_killed(control: Path) -> None:
-    await ask(control, "pause", component="a")
-    await ask(control, "kill", component="a", restart_after_s=0)
+    await request_once(control, "pause", component="a")
+    await request_once(control, "kill", component="a", restart_after_s=0)
     await until(control, "a", "running")
 
 
@@ -114,26 +122,28 @@ async def test_a_paused_component_can_be_killed(control: Path) -> None:
         ("scale", {"role": "web", "count": 2}, "cannot scale"),
     ],
 )
-async def test_what_cannot_be_done_is_said(
+async def test_invalid_control_request_returns_an_error(
     control: Path, op: str, fields: dict[str, Any], error: str
 ) -> None:
     with pytest.raises(CentralError, match=error):
-        await ask(control, op, **fields)
+        await request_once(control, op, **fields)
 
 
-async def test_malformed_lines_get_an_answer_and_hurt_nobody(control: Path) -> None:
+async def test_malformed_control_lines_do_not_affect_the_supervisor(
+    control: Path,
+) -> None:
     reader, writer = await asyncio.open_unix_connection(str(control))
     for line in (b"{not json}\n", b"[1]\n", b'"list"\n'):
         writer.write(line)
         assert json.loads(await reader.readline())["ok"] is False
-    writer.write(b"x" * (MAX_LINE + 2) + b"\n")
+    writer.write(b"x" * (MAX_REQUEST_BYTES + 2) + b"\n")
     assert await reader.readline() == b""  # The server closed the connection.
     writer.close()
     assert (await entry(control, "a"))["state"] == "running"
 
 
-async def test_a_lane_that_fails_ends_the_start_of_the_others(
-    processes: Processes, meter: Meter, tmp_path: Path
+async def test_failed_start_group_aborts_the_other_start_groups(
+    processes: ProcessManager, meter: ResourceMeter, tmp_path: Path
 ) -> None:
     """One component never becomes ready, and the other exits immediately."""
     never = PlainServer(SLEEP, tmp_path / "slow", ready=False)
@@ -141,15 +151,17 @@ async def test_a_lane_that_fails_ends_the_start_of_the_others(
         [[Component("slow", "web", [never])]],
         [[Component("bad", "web", [PlainServer(DIE, tmp_path / "bad", ready=False)])]],
     ]
-    supervisor = Supervisor(Plan("test", lanes, [], [], "none", {}), processes, meter)
+    supervisor = Supervisor(
+        DeploymentPlan("test", lanes, [], [], "none", {}), processes, meter
+    )
     with pytest.raises(CentralError, match="code 3"):
         await supervisor.start()
     await supervisor.stop()
-    assert meter.tree("slow") == meter.tree("bad") == []
+    assert meter.scan_pids("slow") == meter.scan_pids("bad") == []
 
 
-async def test_up_means_that_it_serves(
-    processes: Processes, meter: Meter, tmp_path: Path
+async def test_start_waits_until_the_shop_is_serving(
+    processes: ProcessManager, meter: ResourceMeter, tmp_path: Path
 ) -> None:
     asked = []
 
@@ -158,12 +170,12 @@ async def test_up_means_that_it_serves(
         return len(asked) == 3
 
     one = Component("a", "web", [PlainServer(SLEEP, tmp_path / "a")])
-    plan = Plan("test", [[[one]]], [], [], "none", {}, is_serving=is_serving)
+    plan = DeploymentPlan("test", [[[one]]], [], [], "none", {}, is_serving=is_serving)
     supervisor = Supervisor(plan, processes, meter)
     await supervisor.start()
     assert asked == ["running"] * 3
     await supervisor.stop()
 
 
-async def test_shutdown_names_what_it_stopped(control: Path) -> None:
-    assert (await ask(control, "shutdown"))["stopped"] == ["b", "a"]
+async def test_shutdown_response_lists_the_stopped_components(control: Path) -> None:
+    assert (await request_once(control, "shutdown"))["stopped"] == ["b", "a"]

@@ -19,17 +19,21 @@ from chandlery.central_baseline.db.database import (
 )
 from chandlery.central_baseline.web import messages
 from chandlery.central_baseline.web import services as module
-from chandlery.central_baseline.web.app import _until_told, make_services, public_app
-from chandlery.central_baseline.web.listener import Listener
-from chandlery.central_baseline.web.messages import (
-    CERTAIN_NO,
-    REFERENCE_CLOSED,
-    closed_refusal,
-    outcome_refusal,
-    purchase_refusal,
+from chandlery.central_baseline.web.app import (
+    _wait_for_shutdown_signal,
+    make_services,
+    public_app,
 )
-from chandlery.central_baseline.web.services import MAX_LINES, AccessLog
-from chandlery.central_baseline.web.sessions import not_signed_in
+from chandlery.central_baseline.web.listener import TcpListener
+from chandlery.central_baseline.web.messages import (
+    NOT_PLACED_REASONS,
+    REFERENCE_CLOSED_REASON,
+    closed_reference_error,
+    database_failure_error,
+    purchase_rejection_error,
+)
+from chandlery.central_baseline.web.services import MAX_BUFFERED_LINES, AccessLog
+from chandlery.central_baseline.web.sessions import not_signed_in_error
 from chandlery.central_baseline.web.settings import WebSettings
 from chandlery.common.ports import LOOPBACK, free_ports
 from chandlery.shop_contract.conformance import load_vectors
@@ -41,23 +45,25 @@ from tests.central_baseline.waiting import until
 @pytest.mark.parametrize(
     ("number", "drain_s"), [(signal.SIGTERM, 2.0), (signal.SIGINT, 0.0)]
 )
-async def test_it_drains_when_it_alone_is_told_to_end(
+async def test_shutdown_signal_determines_the_drain_time(
     number: signal.Signals, drain_s: float
 ) -> None:
     duties: asyncio.Future[object] = asyncio.Future()
-    told = asyncio.ensure_future(_until_told(2.0, duties))
+    told = asyncio.ensure_future(_wait_for_shutdown_signal(2.0, duties))
     await asyncio.sleep(0)  # Let it install its signal handlers.
     signal.raise_signal(number)
     assert await told == drain_s
 
 
-async def test_a_duty_that_fails_ends_it_and_one_that_is_done_does_not() -> None:
+async def test_server_stops_on_a_failed_background_task_but_not_a_finished_one() -> (
+    None
+):
     done: asyncio.Future[object] = asyncio.Future()
-    lasting = asyncio.ensure_future(_until_told(2.0, done))
+    lasting = asyncio.ensure_future(_wait_for_shutdown_signal(2.0, done))
     done.set_result(None)
     failed: asyncio.Future[object] = asyncio.Future()
     failed.set_exception(ValueError("a mistake of ours"))
-    assert await _until_told(2.0, failed) == 2.0
+    assert await _wait_for_shutdown_signal(2.0, failed) == 2.0
     assert not lasting.done()
     lasting.cancel()
 
@@ -69,7 +75,7 @@ def lines(file: io.BytesIO) -> list[int]:
     return [json.loads(line)["n"] for line in file.getvalue().splitlines()]
 
 
-async def test_lines_come_soon_and_in_order() -> None:
+async def test_access_log_flushes_lines_promptly_and_in_order() -> None:
     file = io.BytesIO()
     log = AccessLog(file)
     for number in range(3):
@@ -80,14 +86,14 @@ async def test_lines_come_soon_and_in_order() -> None:
     await until(lambda: lines(file) == [0, 1, 2, 3])
 
 
-async def test_many_lines_do_not_wait_and_the_rest_is_flushed() -> None:
+async def test_access_log_flushes_immediately_when_its_buffer_is_full() -> None:
     file = io.BytesIO()
     log = AccessLog(file)
-    for number in range(MAX_LINES + 1):
+    for number in range(MAX_BUFFERED_LINES + 1):
         log.add({"n": number})
-    assert lines(file) == list(range(MAX_LINES))
+    assert lines(file) == list(range(MAX_BUFFERED_LINES))
     log.flush()
-    assert lines(file) == list(range(MAX_LINES + 1))
+    assert lines(file) == list(range(MAX_BUFFERED_LINES + 1))
     await asyncio.sleep(0)
 
 
@@ -96,7 +102,7 @@ async def test_many_lines_do_not_wait_and_the_rest_is_flushed() -> None:
 SECRET = "correct horse, battery"
 
 
-async def test_an_unexpected_error_is_logged_without_what_a_client_sent(
+async def test_unexpected_error_is_logged_without_client_data(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     services = make_services(WebSettings("app1", "", 0, "", 0, "", no_database()))
@@ -123,7 +129,7 @@ async def test_an_unexpected_error_is_logged_without_what_a_client_sent(
 # Slow request bodies do not block other clients.
 
 
-async def test_a_body_that_does_not_come_is_not_waited_for(
+async def test_stalled_request_body_returns_408(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(messages, "BODY_TIMEOUT_S", 0.05)
@@ -145,33 +151,35 @@ async def test_a_body_that_does_not_come_is_not_waited_for(
 PURCHASES = {"place", "place_unpaid", "place_batch"}
 
 
-def test_every_no_of_the_shop_to_a_purchase_is_certain() -> None:
+def test_every_purchase_rejection_states_whether_an_order_was_placed() -> None:
     told = {
         step["expect"].removeprefix("rejected: ")
         for vector in load_vectors()
         for step in vector.steps
         if step["op"] in PURCHASES and "expect" in step
     }
-    assert told - {Reason.ALREADY_PLACED} == CERTAIN_NO - {REFERENCE_CLOSED}
+    assert told - {Reason.ALREADY_PLACED} == NOT_PLACED_REASONS - {
+        REFERENCE_CLOSED_REASON
+    }
     for reason in told:
-        placed = purchase_refusal(Reason(reason)).placed
+        placed = purchase_rejection_error(Reason(reason)).was_placed
         assert placed is (reason == Reason.ALREADY_PLACED)
-    assert closed_refusal().placed is False
+    assert closed_reference_error().was_placed is False
 
 
 @pytest.mark.parametrize("outcome", [DatabaseUnavailable, OutcomeUnknown, Overloaded])
-def test_no_trouble_with_a_database_says_what_was_placed(
+def test_database_failure_response_omits_the_placed_field(
     outcome: type[DatabaseUnavailable],
 ) -> None:
-    refusal = outcome_refusal(outcome("trouble"))
-    assert refusal.placed is None
-    assert "placed" not in str(refusal.document)
+    refusal = database_failure_error(outcome("trouble"))
+    assert refusal.was_placed is None
+    assert "placed" not in str(refusal.json_body)
 
 
 # Load shedding
 
 
-async def test_reads_are_shed_before_orders_and_probes_never(
+async def test_overload_sheds_reads_before_orders_and_never_health_checks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "MAX_READS_IN_FLIGHT", 2)
@@ -181,9 +189,9 @@ async def test_reads_are_shed_before_orders_and_probes_never(
 
     async def account_of(request: object) -> None:
         await released.wait()
-        raise not_signed_in("the request was admitted")
+        raise not_signed_in_error("the request was admitted")
 
-    services.sessions.account_of = account_of
+    services.sessions.authenticate = account_of
     async with TestClient(TestServer(public_app(services))) as client:
 
         async def ask(method: str, path: str = "/api/orders") -> tuple[int, str | None]:
@@ -217,7 +225,7 @@ async def test_failed_reads_are_logged_and_successful_ones_are_not() -> None:
     services.passwords.close()
 
 
-async def test_all_waiting_connections_are_accepted_together() -> None:
+async def test_listener_accepts_all_pending_connections_together() -> None:
     port, iterations, now = free_ports(1)[0], [], 0
 
     class Accepted(asyncio.Protocol):
@@ -225,7 +233,7 @@ async def test_all_waiting_connections_are_accepted_together() -> None:
             iterations.append(now)
             transport.close()
 
-    listener = Listener(Accepted, LOOPBACK, port, share_port=False, backlog=100)
+    listener = TcpListener(Accepted, LOOPBACK, port, share_port=False, backlog=100)
     with ExitStack() as clients:
         for _ in range(50):
             clients.enter_context(socket.create_connection((LOOPBACK, port)))

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
-from chandlery.central_baseline.web.messages import Refusal
-from chandlery.central_baseline.web.sessions import Sessions
+from chandlery.central_baseline.web.messages import ApiError
+from chandlery.central_baseline.web.sessions import SessionStore
 
 REQUEST = make_mocked_request("GET", "/", {"Authorization": "Bearer word"})
 
@@ -32,25 +32,25 @@ class OneSession:
 
 
 @pytest.mark.parametrize(("times", "latest"), [(1, [5, 1]), (40, [5, 6]), (-7, [])])
-async def test_a_session_that_ended_elsewhere_is_forgotten_at_the_next_look(
+async def test_session_ended_on_another_server_is_evicted_at_the_next_poll(
     times: int, latest: list[int]
 ) -> None:
     """This also holds after more changes than are listed, and after a
     database restore.
     """
     shop: Any = OneSession()
-    sessions = Sessions(shop, shop)
-    await sessions.look()
-    assert (await sessions.account_of(REQUEST)).name == "anna"
+    sessions = SessionStore(shop, shop)
+    await sessions.evict_changed_accounts()
+    assert (await sessions.authenticate(REQUEST)).name == "anna"
     shop.sessions.clear()
-    await sessions.look()
+    await sessions.evict_changed_accounts()
     # No change was announced.
-    assert (await sessions.account_of(REQUEST)).name == "anna"
+    assert (await sessions.authenticate(REQUEST)).name == "anna"
     shop.changes, shop.changed = shop.changes + 1, [5, 2]
-    await sessions.look()
+    await sessions.evict_changed_accounts()
     # Another account changed.
-    assert (await sessions.account_of(REQUEST)).name == "anna"
+    assert (await sessions.authenticate(REQUEST)).name == "anna"
     shop.changes, shop.changed = shop.changes + times, latest
-    await sessions.look()
-    with pytest.raises(Refusal, match="ended"):
-        await sessions.account_of(REQUEST)
+    await sessions.evict_changed_accounts()
+    with pytest.raises(ApiError, match="ended"):
+        await sessions.authenticate(REQUEST)

@@ -26,13 +26,13 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "web.json"
 
 
-def test_they_survive_their_file_and_a_windows_editor(path: Path) -> None:
+def test_settings_file_loads_with_bom_and_crlf_line_endings(path: Path) -> None:
     assert load_settings(path) == SETTINGS
     path.write_bytes(b"\xef\xbb\xbf" + path.read_bytes().replace(b"\n", b"\r\n"))
     assert load_settings(path) == SETTINGS
 
 
-def test_what_may_be_left_out_has_its_default(path: Path) -> None:
+def test_omitted_optional_settings_use_their_defaults(path: Path) -> None:
     document = json.loads(path.read_text())
     path.write_text(json.dumps({**document, "cache_address": None}))
     assert load_settings(path).cache_address is None
@@ -59,7 +59,7 @@ def test_what_may_be_left_out_has_its_default(path: Path) -> None:
         ("page", {"entrances": ["https://shop.example/\r\nX: 1"]}, "list of https://"),
     ],
 )
-def test_a_server_that_could_not_work_does_not_start(
+def test_web_server_exits_with_code_2_on_invalid_settings(
     path: Path, capsys: pytest.CaptureFixture[str], name: str, value: object, told: str
 ) -> None:
     document = json.loads(path.read_text())
@@ -73,7 +73,7 @@ def test_a_server_that_could_not_work_does_not_start(
 
 
 @pytest.mark.parametrize("text", ["[" * 100_000, "[]", "\xe4"])
-def test_what_is_no_settings_file_is_named(
+def test_unparsable_settings_file_is_named_in_the_error(
     path: Path, capsys: pytest.CaptureFixture[str], text: str
 ) -> None:
     path.write_text(text, encoding="latin-1")

@@ -36,19 +36,19 @@ def counter(owner):
     return ContractContainer(kind).deploy(sender=owner)
 
 
-def test_a_transfer(owner, accounts):
+def test_ape_transfer_credits_the_recipient(owner, accounts):
     before = accounts[1].balance
     assert owner.transfer(accounts[1], "1 ether").status == 1
     assert accounts[1].balance == before + 10**18
 
 
-def test_a_call_is_sent_and_its_return_value_is_read_from_the_trace(owner, counter):
+def test_ape_reads_a_transaction_return_value_from_the_trace(owner, counter):
     receipt = counter.add(sender=owner)
     assert receipt.return_value == 1
     assert counter.add.call() == 2
 
 
-def test_time_and_blocks(chain):
+def test_ape_can_advance_time_mine_and_restore_snapshots(chain):
     then = chain.pending_timestamp
     chain.pending_timestamp += HOUR_S
     chain.mine(3)
@@ -60,7 +60,7 @@ def test_time_and_blocks(chain):
     assert chain.blocks.height == height
 
 
-def test_other_peoples_accounts(owner, accounts):
+def test_ape_can_impersonate_accounts_and_set_balances(owner, accounts):
     stranger = accounts["0x" + "99" * 20]
     stranger.balance += 10**18
     assert stranger.transfer(owner, 1).status == 1

@@ -13,7 +13,7 @@ from chandlery.common.ethereum.eth_keys_backend import Libsecp256k1Backend
 SECRET, DIGEST = bytes(range(1, 33)), bytes(range(32))
 
 
-def test_it_signs_and_recovers_as_eth_keys_does_itself() -> None:
+def test_libsecp256k1_backend_matches_the_native_eth_keys_backend() -> None:
     ours, theirs = (b() for b in (Libsecp256k1Backend, NativeECCBackend))
     key = keys.PrivateKey(SECRET, backend=theirs)
     signature = theirs.ecdsa_sign(DIGEST, key)
@@ -22,20 +22,24 @@ def test_it_signs_and_recovers_as_eth_keys_does_itself() -> None:
     assert ours.ecdsa_recover(DIGEST, signature) == key.public_key
 
 
-def test_a_signature_without_a_key_is_a_bad_one() -> None:
+def test_unrecoverable_signature_raises_bad_signature() -> None:
     signature = keys.Signature(vrs=(0, 5, 1), backend=Libsecp256k1Backend())
     with pytest.raises(BadSignature):
         KeyAPI(Libsecp256k1Backend).ecdsa_recover(DIGEST, signature)
 
 
-def test_once_installed_every_key_has_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_install_makes_libsecp256k1_the_default_backend(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.delenv("ECC_BACKEND_CLASS", raising=False)
     eth_keys_backend.install()
     assert isinstance(keys.PrivateKey(SECRET).backend, Libsecp256k1Backend)
     assert isinstance(keys.backend, Libsecp256k1Backend)
 
 
-def test_whoever_names_another_has_that(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_install_keeps_a_backend_chosen_in_the_environment(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("ECC_BACKEND_CLASS", "eth_keys.backends.NativeECCBackend")
     eth_keys_backend.install()
     assert isinstance(keys.PrivateKey(SECRET).backend, NativeECCBackend)

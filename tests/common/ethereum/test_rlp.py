@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from chandlery.common.ethereum import rlp
-from chandlery.common.ethereum.rlp import MAX_DEPTH, RlpError
+from chandlery.common.ethereum.rlp import MAX_NESTING_DEPTH, RlpError
 from tests.vectors import PUBLIC_VECTORS
 
 SHARED = PUBLIC_VECTORS / "rlp"
@@ -24,7 +24,7 @@ def load(name: str) -> dict[str, dict[str, Any]]:
     return json.loads((SHARED / name).read_text()) if SHARED.is_dir() else {}
 
 
-def item_of(value: Any) -> rlp.Item:
+def item_of(value: Any) -> rlp.RlpItem:
     """Convert a vector's JSON value (string, number, #bignum or list) to an
     RLP item.
     """
@@ -37,7 +37,7 @@ def item_of(value: Any) -> rlp.Item:
     return value.encode("latin-1")
 
 
-def listed(item: rlp.Item) -> rlp.Decoded:
+def listed(item: rlp.RlpItem) -> rlp.DecodedItem:
     if isinstance(item, (bytes, bytearray)):
         return bytes(item)
     return [listed(part) for part in item]
@@ -61,19 +61,19 @@ def test_invalid_vectors_are_refused(name: str) -> None:
 
 
 @needs_vectors
-def test_the_random_vector_is_read_or_refused_and_nothing_else() -> None:
+def test_random_rlp_vector_decodes_and_re_encodes_unchanged() -> None:
     for case in load("random_example.json").values():
         data = bytes.fromhex(case["out"].removeprefix("0x"))
         assert rlp.encode(rlp.decode(data)) == data
 
 
 @given(ITEMS)
-def test_what_is_encoded_is_read_back(item: rlp.Item) -> None:
+def test_encoded_item_decodes_to_the_original(item: rlp.RlpItem) -> None:
     assert rlp.decode(rlp.encode(item)) == listed(item)
 
 
 @given(st.binary(max_size=60))
-def test_bytes_that_decode_are_the_only_spelling_of_their_value(data: bytes) -> None:
+def test_only_canonical_rlp_encodings_decode(data: bytes) -> None:
     try:
         item = rlp.decode(data)
     except RlpError:
@@ -82,18 +82,18 @@ def test_bytes_that_decode_are_the_only_spelling_of_their_value(data: bytes) -> 
 
 
 @given(st.lists(ITEMS, max_size=5))
-def test_a_list_splits_into_its_encoded_items(items: list[rlp.Item]) -> None:
+def test_a_list_splits_into_its_encoded_items(items: list[rlp.RlpItem]) -> None:
     encoded = [rlp.encode(item) for item in items]
     assert rlp.split_list(rlp.encode_list(encoded)) == encoded
 
 
-def test_only_one_whole_list_splits() -> None:
+def test_split_list_rejects_input_that_is_not_one_complete_list() -> None:
     for data in (b"", b"\x80", b"\xc1", b"\xc0\xc0", b"\xc2\x80"):
         with pytest.raises(RlpError):
             rlp.split_list(data)
 
 
-def test_a_list_is_not_split_beyond_what_its_reader_allows() -> None:
+def test_split_list_enforces_its_item_limit() -> None:
     data = rlp.encode_list([b"\x01"] * 100)
     assert len(rlp.split_list(data, 100)) == 100
     with pytest.raises(RlpError, match="more than 99 items"):
@@ -107,28 +107,28 @@ def nested(depth: int) -> bytes:
     return data
 
 
-def test_nesting_is_bounded() -> None:
-    rlp.decode(nested(MAX_DEPTH))
+def test_decode_rejects_nesting_beyond_the_depth_limit() -> None:
+    rlp.decode(nested(MAX_NESTING_DEPTH))
     with pytest.raises(RlpError, match="nested deeper"):
-        rlp.decode(nested(MAX_DEPTH + 1))
+        rlp.decode(nested(MAX_NESTING_DEPTH + 1))
     with pytest.raises(RlpError, match="nested deeper"):
         rlp.decode(nested(3_000))
 
 
 @given(st.integers(0, 2**256 - 1))
-def test_an_integer_is_minimal_big_endian(number: int) -> None:
+def test_integers_are_encoded_as_minimal_big_endian(number: int) -> None:
     raw = rlp.from_int(number)
     assert raw[:1] != b"\0"
     assert rlp.to_int(raw) == number
 
 
 @pytest.mark.parametrize("raw", [b"\0", b"\0\1", b"\1" * 33, []])
-def test_other_spellings_of_integers_are_refused(raw: rlp.Decoded) -> None:
+def test_non_canonical_integer_encodings_are_rejected(raw: rlp.DecodedItem) -> None:
     with pytest.raises(RlpError):
         rlp.to_int(raw)
 
 
-def test_shapes_are_checked() -> None:
+def test_to_bytes_and_to_list_check_type_and_length() -> None:
     assert rlp.to_bytes(b"ab", 2) == b"ab"
     assert rlp.to_list([b"a"], 1) == [b"a"]
     for wrong in (

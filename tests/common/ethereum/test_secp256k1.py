@@ -5,20 +5,20 @@ files.
 import pytest
 
 from chandlery.common.ethereum.keccak import keccak256
-from chandlery.common.ethereum.secp256k1 import ORDER, public_key, recover, sign
+from chandlery.common.ethereum.secp256k1 import CURVE_ORDER, public_key, recover, sign
 
 SECRET = (7).to_bytes(32, "big")
 DIGEST = keccak256(b"a candle")
 
 
-def test_signatures_are_those_that_were_stored() -> None:
+def test_signature_matches_the_recorded_test_vector() -> None:
     assert sign(DIGEST, SECRET).hex() == (
         "599dbebf9c8fa852e47038cb4ed511d6464cc7125de37bdf32cc71c2ebeafcbd"
         "67097719e3e667c06ea127a6aaccce1b3923aedae89c8a502739d1819e3eb54901"
     )
 
 
-def test_a_public_key_has_a_long_and_a_short_form() -> None:
+def test_public_key_has_compressed_and_uncompressed_forms() -> None:
     short, long = public_key(SECRET, compressed=True), public_key(SECRET)
     assert short.hex() == (
         "025cbdf0646e5db4eaa398f365f2ea7a0e3d419b7e0330e39ce92bddedcac4f9bc"
@@ -27,15 +27,15 @@ def test_a_public_key_has_a_long_and_a_short_form() -> None:
     assert len(long) == 65
 
 
-def test_the_signer_is_found_whichever_half_s_lies_in() -> None:
+def test_recover_accepts_both_low_and_high_s_values() -> None:
     signature = sign(DIGEST, SECRET)
-    s = ORDER - int.from_bytes(signature[32:64], "big")
+    s = CURVE_ORDER - int.from_bytes(signature[32:64], "big")
     upper = signature[:32] + s.to_bytes(32, "big") + bytes((1 - signature[64],))
     assert recover(DIGEST, signature) == recover(DIGEST, upper) == public_key(SECRET)
 
 
 @pytest.mark.parametrize("length", [0, 31, 33])
-def test_what_has_another_length_is_refused_before_the_library_reads_it(
+def test_wrong_length_key_digest_or_signature_is_rejected(
     length: int,
 ) -> None:
     signature = sign(DIGEST, SECRET)
@@ -51,8 +51,8 @@ def test_what_has_another_length_is_refused_before_the_library_reads_it(
         recover(DIGEST, signature[:length])
 
 
-@pytest.mark.parametrize("number", [0, ORDER, 2**256 - 1])
-def test_numbers_that_are_no_key_are_refused(number: int) -> None:
+@pytest.mark.parametrize("number", [0, CURVE_ORDER, 2**256 - 1])
+def test_out_of_range_private_key_is_rejected(number: int) -> None:
     secret = number.to_bytes(32, "big")
     for use in (public_key, lambda secret: sign(DIGEST, secret)):
         with pytest.raises(ValueError, match="greater than 0 and less than"):

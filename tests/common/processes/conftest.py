@@ -4,16 +4,16 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from chandlery.common.processes.children import Processes
-from chandlery.common.processes.meter import Meter
+from chandlery.common.processes.children import ProcessManager
+from chandlery.common.processes.meter import ResourceMeter
 
 
 @pytest.fixture
-def meter() -> Meter:
-    return Meter()
+def meter() -> ResourceMeter:
+    return ResourceMeter()
 
 
 @pytest.fixture
-async def processes(meter: Meter) -> AsyncIterator[Processes]:
-    with Processes(meter.on_death) as found:
+async def processes(meter: ResourceMeter) -> AsyncIterator[ProcessManager]:
+    with ProcessManager(meter.on_process_exit) as found:
         yield found

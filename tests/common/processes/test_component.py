@@ -11,9 +11,9 @@ import pytest
 
 from chandlery.central_baseline.errors import StartError
 from chandlery.common.processes import meter as meter_module
-from chandlery.common.processes.children import Processes
+from chandlery.common.processes.children import ProcessManager
 from chandlery.common.processes.component import Component, RunState
-from chandlery.common.processes.meter import Meter, is_alive
+from chandlery.common.processes.meter import ResourceMeter, is_alive
 from tests.central_baseline.waiting import until
 from tests.common.processes.plain import (
     BURN,
@@ -27,30 +27,32 @@ from tests.common.processes.plain import (
 )
 
 
-def component(processes: Processes, meter: Meter, *servers: PlainServer) -> Component:
+def component(
+    processes: ProcessManager, meter: ResourceMeter, *servers: PlainServer
+) -> Component:
     made = Component("unit", "web", list(servers))
     made.attach(processes, meter)
     return made
 
 
-def cpu_seconds(meter: Meter) -> float:
+def cpu_seconds(meter: ResourceMeter) -> float:
     return meter.usage("unit").cpu_seconds
 
 
-async def test_kill_takes_the_whole_tree_sessions_or_not(
-    processes: Processes, meter: Meter, tmp_path: Path
+async def test_kill_ends_the_whole_process_tree_across_sessions(
+    processes: ProcessManager, meter: ResourceMeter, tmp_path: Path
 ) -> None:
     unit = component(processes, meter, PlainServer(WITH_CHILD, tmp_path / "log"))
     await unit.start()
-    await until(lambda: len(meter.tree("unit")) == 2)
-    tree = [psutil.Process(pid) for pid in meter.tree("unit")]
+    await until(lambda: len(meter.scan_pids("unit")) == 2)
+    tree = [psutil.Process(pid) for pid in meter.scan_pids("unit")]
     await unit.kill()
     assert not any(process.is_running() for process in tree)
-    assert (unit.state, unit.exit) == (RunState.DEAD, "signal 9")
+    assert (unit.state, unit.exit_description) == (RunState.DEAD, "signal 9")
 
 
 async def test_a_process_is_dead_only_when_its_last_thread_has_ended(
-    processes: Processes, meter: Meter, tmp_path: Path
+    processes: ProcessManager, meter: ResourceMeter, tmp_path: Path
 ) -> None:
     """Linux shows a zombie once the main thread exits, while ports and locks are still
     held.
@@ -67,22 +69,22 @@ async def test_a_process_is_dead_only_when_its_last_thread_has_ended(
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-async def test_when_one_server_dies_the_others_follow(
-    processes: Processes, meter: Meter, tmp_path: Path
+async def test_component_kills_its_other_servers_when_one_dies(
+    processes: ProcessManager, meter: ResourceMeter, tmp_path: Path
 ) -> None:
     first = PlainServer(SLEEP, tmp_path / "first", "first")
     second = PlainServer(SLEEP, tmp_path / "second", "second")
     unit = component(processes, meter, first, second)
     await unit.start()
-    tree = meter.tree("unit")
+    tree = meter.scan_pids("unit")
     os.kill(tree[-1], signal.SIGKILL)
     await until(lambda: unit.state is RunState.DEAD)
     assert not any(psutil.pid_exists(pid) for pid in tree)
-    assert unit.exit == "signal 9"
+    assert unit.exit_description == "signal 9"
 
 
-async def test_a_server_that_cannot_start_is_told_with_its_log(
-    processes: Processes, meter: Meter, tmp_path: Path
+async def test_start_error_includes_the_exit_code_and_log(
+    processes: ProcessManager, meter: ResourceMeter, tmp_path: Path
 ) -> None:
     server = PlainServer(DIE, tmp_path / "log", ready=False)
     unit = component(processes, meter, server)
@@ -92,12 +94,12 @@ async def test_a_server_that_cannot_start_is_told_with_its_log(
 
 
 async def test_a_paused_component_uses_no_cpu_until_it_is_resumed(
-    processes: Processes, meter: Meter, tmp_path: Path
+    processes: ProcessManager, meter: ResourceMeter, tmp_path: Path
 ) -> None:
     unit = component(processes, meter, PlainServer(BURN, tmp_path / "log"))
     await unit.start()
     await unit.pause()
-    process = psutil.Process(meter.tree("unit")[0])
+    process = psutil.Process(meter.scan_pids("unit")[0])
     assert process.status() == psutil.STATUS_STOPPED
     before = process.cpu_times().user
     unit.resume()
@@ -121,9 +123,9 @@ class Draining(PlainServer):
         (PlainServer, False, "SIGTERM"),
     ],
 )
-async def test_a_server_is_told_when_it_has_nothing_to_hand_over(
-    processes: Processes,
-    meter: Meter,
+async def test_stop_signal_depends_on_whether_handover_is_requested(
+    processes: ProcessManager,
+    meter: ResourceMeter,
     tmp_path: Path,
     server: type[PlainServer],
     hand_over: bool,
@@ -136,8 +138,8 @@ async def test_a_server_is_told_when_it_has_nothing_to_hand_over(
     assert (tmp_path / "told").read_text() == told
 
 
-async def test_disk_bytes_are_no_more_than_were_written(
-    processes: Processes, meter: Meter, tmp_path: Path
+async def test_meter_does_not_overcount_disk_writes(
+    processes: ProcessManager, meter: ResourceMeter, tmp_path: Path
 ) -> None:
     """Some kernels count the whole of a large folio for each page that is synced."""
     unit = component(processes, meter, PlainServer(REWRITE, tmp_path / "log"))
@@ -149,8 +151,11 @@ async def test_disk_bytes_are_no_more_than_were_written(
     await unit.stop()
 
 
-async def test_disk_bytes_stay_when_a_dying_process_can_no_longer_be_read(
-    processes: Processes, meter: Meter, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+async def test_meter_keeps_disk_bytes_of_an_unreadable_dying_process(
+    processes: ProcessManager,
+    meter: ResourceMeter,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Once a process has released its memory, only root can read /proc/PID/io."""
     unit = component(processes, meter, PlainServer(REWRITE, tmp_path / "log"))
@@ -169,8 +174,8 @@ async def test_disk_bytes_stay_when_a_dying_process_can_no_longer_be_read(
     assert meter.usage("unit").write_bytes == written
 
 
-async def test_the_cpu_of_the_dead_stays_on_the_bill(
-    processes: Processes, meter: Meter, tmp_path: Path
+async def test_meter_keeps_the_cpu_time_of_killed_processes(
+    processes: ProcessManager, meter: ResourceMeter, tmp_path: Path
 ) -> None:
     unit = component(processes, meter, PlainServer(BURN, tmp_path / "log"))
     await unit.start()

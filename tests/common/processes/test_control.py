@@ -10,11 +10,11 @@ import pytest
 
 from chandlery.common.processes.children import ControlError
 from chandlery.common.processes.control import (
-    CONTROL_SOCKET,
+    CONTROL_SOCKET_FILE,
     Control,
     ControlServer,
-    ask,
-    socket_in,
+    control_socket_path,
+    request_once,
 )
 
 
@@ -24,9 +24,9 @@ async def echo(op: str, request: dict[str, Any]) -> dict[str, Any]:
 
 @pytest.fixture
 async def served(tmp_path: Path) -> AsyncIterator[Path]:
-    server = ControlServer(tmp_path / CONTROL_SOCKET, echo)
+    server = ControlServer(tmp_path / CONTROL_SOCKET_FILE, echo)
     await server.open()
-    yield tmp_path / CONTROL_SOCKET
+    yield tmp_path / CONTROL_SOCKET_FILE
     await server.close()
 
 
@@ -40,19 +40,23 @@ async def served(tmp_path: Path) -> AsyncIterator[Path]:
     ],
     ids=["nested", "twice", "cut", "list"],
 )
-async def test_a_line_that_is_no_request_is_refused(line: bytes, told: str) -> None:
-    server = ControlServer(Path(CONTROL_SOCKET), echo)
-    reply = await server.answer(line)
+async def test_malformed_request_line_gets_an_error_response(
+    line: bytes, told: str
+) -> None:
+    server = ControlServer(Path(CONTROL_SOCKET_FILE), echo)
+    reply = await server.handle_line(line)
     assert reply["ok"] is False
     assert told in reply["error"]
-    assert (await server.answer(b'{"id": 7, "op": "list"}'))["id"] == 7
+    assert (await server.handle_line(b'{"id": 7, "op": "list"}'))["id"] == 7
 
 
-async def test_files_made_while_a_socket_opens_are_as_others(tmp_path: Path) -> None:
+async def test_opening_the_socket_does_not_affect_other_file_permissions(
+    tmp_path: Path,
+) -> None:
     """The umask is process-wide, so changing it would affect unrelated files."""
     before, meanwhile = tmp_path / "before", tmp_path / "meanwhile"
     before.mkdir()
-    server = ControlServer(tmp_path / CONTROL_SOCKET, echo)
+    server = ControlServer(tmp_path / CONTROL_SOCKET_FILE, echo)
     asyncio.get_running_loop().call_soon(meanwhile.mkdir)
     await server.open()
     await server.close()
@@ -60,26 +64,28 @@ async def test_files_made_while_a_socket_opens_are_as_others(tmp_path: Path) -> 
 
 
 async def test_the_socket_of_a_dead_supervisor_is_replaced(tmp_path: Path) -> None:
-    path = tmp_path / CONTROL_SOCKET
+    path = tmp_path / CONTROL_SOCKET_FILE
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(str(path))
     server = ControlServer(path, echo)
     await server.open()
-    assert (await ask(path, "list"))["op"] == "list"
+    assert (await request_once(path, "list"))["op"] == "list"
     assert path.stat().st_mode & 0o777 == 0o600
     await server.close()
     assert not path.exists()
 
 
-async def test_a_living_supervisor_keeps_its_socket(served: Path) -> None:
+async def test_second_server_cannot_take_over_a_live_control_socket(
+    served: Path,
+) -> None:
     second = ControlServer(served, echo)
     with pytest.raises(ControlError, match=r"another supervisor .*network down"):
         await second.open()
     await second.close()
-    assert (await ask(served, "list"))["op"] == "list"
+    assert (await request_once(served, "list"))["op"] == "list"
 
 
-async def test_an_answer_that_nobody_waits_for_goes_to_nobody_else(
+async def test_response_to_cancelled_request_is_not_given_to_the_next_one(
     tmp_path: Path,
 ) -> None:
     asked, told = asyncio.Event(), asyncio.Event()
@@ -89,9 +95,9 @@ async def test_an_answer_that_nobody_waits_for_goes_to_nobody_else(
         await told.wait()
         return {"op": op}
 
-    server = ControlServer(tmp_path / CONTROL_SOCKET, slow)
+    server = ControlServer(tmp_path / CONTROL_SOCKET_FILE, slow)
     await server.open()
-    control = Control(tmp_path / CONTROL_SOCKET)
+    control = Control(tmp_path / CONTROL_SOCKET_FILE)
     given_up = asyncio.create_task(control.request("kill"))
     await asked.wait()
     given_up.cancel()
@@ -102,10 +108,10 @@ async def test_an_answer_that_nobody_waits_for_goes_to_nobody_else(
     await server.close()
 
 
-async def test_who_asks_a_rung_that_is_down_learns_how_to_start_it(
+async def test_request_to_stopped_deployment_suggests_the_up_command(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "run").mkdir()
     (tmp_path / "rung.json").write_text('{"format": 1, "rung": "cached"}')
     with pytest.raises(ControlError, match=f"central up cached --dir {tmp_path}"):
-        await ask(socket_in(tmp_path), "list")
+        await request_once(control_socket_path(tmp_path), "list")

@@ -12,7 +12,7 @@ import pytest
 from chandlery.central_baseline.errors import StartError
 from chandlery.common.processes.children import (
     Command,
-    Processes,
+    ProcessManager,
     describe_exit,
 )
 from tests.central_baseline.waiting import until
@@ -22,31 +22,31 @@ def script(text: str) -> Command:
     return Command((sys.executable, "-c", text))
 
 
-async def test_a_job_returns_what_it_printed(processes: Processes) -> None:
+async def test_successful_job_returns_its_output(processes: ProcessManager) -> None:
     assert await processes.run(script("print('wax')")) == "wax\n"
 
 
-async def test_a_job_that_fails_says_how_and_what_it_printed(
-    processes: Processes,
+async def test_failed_job_reports_its_exit_code_and_output(
+    processes: ProcessManager,
 ) -> None:
     with pytest.raises(StartError, match=r"code 4.*the wick broke"):
         await processes.run(script("print('the wick broke'); raise SystemExit(4)"))
 
 
-async def test_a_job_that_hangs_is_killed(processes: Processes) -> None:
+async def test_job_is_killed_after_its_timeout(processes: ProcessManager) -> None:
     with pytest.raises(StartError, match="signal 9"):
         await processes.run(script("import time; time.sleep(60)"), timeout_s=0.3)
 
 
-async def test_an_exit_is_described_as_the_control_socket_does(
-    processes: Processes,
+async def test_killed_child_exit_is_described_as_signal_9(
+    processes: ProcessManager,
 ) -> None:
     child = processes.start(script("import time; time.sleep(60)"))
     os.kill(child.pid, signal.SIGKILL)
     assert describe_exit(await child.exited) == "signal 9"
 
 
-async def test_orphans_are_adopted_and_reaped(processes: Processes) -> None:
+async def test_orphans_are_adopted_and_reaped(processes: ProcessManager) -> None:
     # The middle process exits immediately. Its child exits later and must be reaped.
     orphan = int(
         await processes.run(
@@ -70,9 +70,9 @@ def test_children_die_with_a_supervisor_that_is_killed(tmp_path: Path) -> None:
             sys.executable,
             "-c",
             "import asyncio, sys\n"
-            "from chandlery.common.processes.children import Command, Processes\n"
+            "from chandlery.common.processes.children import Command, ProcessManager\n"
             "async def main():\n"
-            "    with Processes() as p:\n"
+            "    with ProcessManager() as p:\n"
             "        argv = (sys.executable, '-c', 'import time; time.sleep(60)')\n"
             "        print(p.start(Command(argv)).pid, flush=True)\n"
             "        await asyncio.sleep(60)\n"

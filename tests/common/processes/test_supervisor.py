@@ -9,95 +9,108 @@ from pathlib import Path
 import pytest
 
 from chandlery.common import log_files
-from chandlery.common.processes.children import Processes
+from chandlery.common.processes.children import ProcessManager
 from chandlery.common.processes.component import Component
-from chandlery.common.processes.control import CONTROL_SOCKET, ask
-from chandlery.common.processes.meter import MARK, Meter
+from chandlery.common.processes.control import CONTROL_SOCKET_FILE, request_once
+from chandlery.common.processes.meter import COMPONENT_ENV_VAR, ResourceMeter
 from chandlery.common.processes.supervisor import (
     AlwaysRestart,
     ComponentSupervisor,
-    RestartCrashed,
+    RestartOnCrash,
     RestartPolicy,
-    sweep,
+    kill_leftover_processes,
 )
 from tests.central_baseline.waiting import until
 from tests.common.processes.plain import SLEEP, PlainServer
 
 
-async def test_what_a_component_logs_stays_within_a_limit(
+async def test_supervisor_rotates_component_logs_at_the_size_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_files, "MAX_BYTES", 1_000)
+    monkeypatch.setattr(log_files, "MAX_LOG_BYTES", 1_000)
     monkeypatch.setattr("chandlery.common.processes.supervisor.SAMPLE_INTERVAL_S", 0.01)
-    meter = Meter()
+    meter = ResourceMeter()
     supervisor = ComponentSupervisor(
-        Processes(meter.on_death), meter, AlwaysRestart(), say=lambda _: None
+        ProcessManager(meter.on_process_exit),
+        meter,
+        AlwaysRestart(),
+        say=lambda _: None,
     )
     log = tmp_path / "log"
     chatty = f"print('x' * 2_000, flush=True)\n{SLEEP}"
-    supervisor.adopt(Component("chatty", "web", [PlainServer(chatty, log)]))
+    supervisor.register(Component("chatty", "web", [PlainServer(chatty, log)]))
     running = asyncio.create_task(
-        supervisor.supervise(tmp_path / CONTROL_SOCKET, lambda: None)
+        supervisor.supervise(tmp_path / CONTROL_SOCKET_FILE, lambda: None)
     )
     await until(lambda: log.exists() and (tmp_path / "log.1").exists())
     await until(lambda: log.stat().st_size == 0)
-    await ask(tmp_path / CONTROL_SOCKET, "shutdown")
+    await request_once(tmp_path / CONTROL_SOCKET_FILE, "shutdown")
     await running
 
 
-async def test_a_shutdown_ends_a_start_that_is_under_way(tmp_path: Path) -> None:
-    meter = Meter()
+async def test_shutdown_aborts_a_startup_in_progress(tmp_path: Path) -> None:
+    meter = ResourceMeter()
     supervisor = ComponentSupervisor(
-        Processes(meter.on_death), meter, AlwaysRestart(), say=lambda _: None
+        ProcessManager(meter.on_process_exit),
+        meter,
+        AlwaysRestart(),
+        say=lambda _: None,
     )
     never = Component(
         "slow", "web", [PlainServer(SLEEP, tmp_path / "log", ready=False)]
     )
-    supervisor.adopt(never)
+    supervisor.register(never)
     told: list[str] = []
     running = asyncio.create_task(
-        supervisor.supervise(tmp_path / CONTROL_SOCKET, lambda: told.append("ready"))
+        supervisor.supervise(
+            tmp_path / CONTROL_SOCKET_FILE, lambda: told.append("ready")
+        )
     )
     await until(lambda: never.pid is not None)
-    answer = await ask(tmp_path / CONTROL_SOCKET, "shutdown")
+    answer = await request_once(tmp_path / CONTROL_SOCKET_FILE, "shutdown")
     assert answer["stopped"] == await running == ["slow"]
-    assert told == meter.tree("slow") == []
-    assert not (tmp_path / CONTROL_SOCKET).exists()
+    assert told == meter.scan_pids("slow") == []
+    assert not (tmp_path / CONTROL_SOCKET_FILE).exists()
 
 
 def died(code: int | None, lived_s: float = 0.0, failed_starts: int = 0) -> Component:
     """Return a component that exited with this code, or never started if it is None."""
     component = Component("node1", "validator", [])
     component.exit_code = code
-    component.lived_s = lived_s
+    component.last_uptime_s = lived_s
     component.failed_starts = failed_starts
     return component
 
 
 @pytest.mark.slow
-def test_what_is_swept_has_ended_although_it_lost_its_mark_before(
+def test_leftover_cleanup_waits_until_killed_processes_have_exited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A dying process loses its environment marker before it frees its ports
     and locks.
     """
-    monkeypatch.setattr("chandlery.common.processes.supervisor.GONE_POLL_S", 0)
+    monkeypatch.setattr("chandlery.common.processes.supervisor.EXIT_POLL_S", 0)
     large = f"held = b'x' * (512 << 20)\nprint(flush=True)\n{SLEEP}"
-    env = {**os.environ, MARK: Meter(str(tmp_path)).mark("db1")}
+    env = {
+        **os.environ,
+        COMPONENT_ENV_VAR: ResourceMeter(str(tmp_path)).component_tag("db1"),
+    }
     argv = (sys.executable, "-c", large)
     with subprocess.Popen(argv, env=env, stdout=subprocess.PIPE) as left:
         try:
             assert left.stdout is not None
             left.stdout.readline()
-            assert sweep(tmp_path) == 1
+            assert kill_leftover_processes(tmp_path) == 1
             assert left.poll() == -9
         finally:
             left.kill()
 
 
-def test_what_does_not_come_up_is_tried_ever_more_rarely() -> None:
+def test_failed_starts_are_retried_with_exponential_backoff() -> None:
     policy = AlwaysRestart()
-    delays = [policy.delay_s(died(1, failed_starts=count)) for count in range(7)]
+    delays = [
+        policy.restart_delay_s(died(1, failed_starts=count)) for count in range(7)
+    ]
     assert delays == [1, 2, 4, 8, 16, 30, 30]
 
 
@@ -105,23 +118,23 @@ def test_what_does_not_come_up_is_tried_ever_more_rarely() -> None:
     ("policy", "back"),
     [
         (AlwaysRestart(), {-9, 0, 2, 3, 4, 70, None}),
-        (RestartCrashed(), {70, None}),
-        (RestartCrashed(killed_too=True), {-9, 0, 70, None}),
+        (RestartOnCrash(), {70, None}),
+        (RestartOnCrash(killed_too=True), {-9, 0, 70, None}),
     ],
 )
-def test_a_policy_tells_a_crash_from_what_somebody_meant(
+def test_restart_policy_distinguishes_crashes_from_deliberate_exits(
     policy: RestartPolicy, back: set[int | None]
 ) -> None:
     found = {
         code
         for code in (-9, 0, 2, 3, 4, 70, None)
-        if policy.delay_s(died(code, lived_s=31)) is not None
+        if policy.restart_delay_s(died(code, lived_s=31)) is not None
     }
     assert found == back
 
 
-def test_what_crashes_again_and_again_stays_down_until_it_has_run_for_long() -> None:
-    policy = RestartCrashed()
-    delays = [policy.delay_s(died(70)) for _ in range(7)]
+def test_restarts_stop_after_five_crashes_and_reset_after_stable_uptime() -> None:
+    policy = RestartOnCrash()
+    delays = [policy.restart_delay_s(died(70)) for _ in range(7)]
     assert delays == [1, 1, 1, 1, 1, None, None]
-    assert policy.delay_s(died(70, lived_s=31)) == 1
+    assert policy.restart_delay_s(died(70, lived_s=31)) == 1

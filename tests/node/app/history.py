@@ -13,7 +13,7 @@ from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
 from chandlery.node.chain.genesis import GenesisAccount, load_genesis
 from chandlery.node.config import load_config
 from chandlery.node.driver.heads import FinalBlock
-from chandlery.node.networks.founding import create_node, settle
+from chandlery.node.networks.founding import create_node, install_genesis
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
 from chandlery.node.storage.keystore import load_node_key
@@ -42,7 +42,7 @@ def new_node(directory: Path, **settings: Any) -> Path:
     logger = GenesisAccount(nonce=1, code=bytes.fromhex("5f35805f555f5fa100"))
     genesis = replace(plain, alloc={**plain.alloc, LOGGER: logger})
     create_node(directory, "127.0.0.1:30301", {**SETTINGS, **settings}, key_of("v1"))
-    settle(directory, genesis, [])
+    install_genesis(directory, genesis, [])
     return directory
 
 

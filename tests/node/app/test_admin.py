@@ -31,13 +31,15 @@ async def status_of(host: str, listening: str = "127.0.0.1") -> int:
 @pytest.mark.parametrize(
     "host", ["localhost:9100", "127.0.0.1", "192.168.1.7:9100", "[::1]", "node.example"]
 )
-async def test_scrapers_reach_it_by_address_and_by_the_names_allowed(host: str) -> None:
+async def test_admin_port_accepts_ip_addresses_and_allowed_host_names(
+    host: str,
+) -> None:
     assert await status_of(host) == 200
 
 
-async def test_a_name_that_was_made_to_lead_here_is_refused() -> None:
+async def test_admin_port_rejects_unknown_host_name() -> None:
     assert await status_of("evil.example:9100") == 403
 
 
-async def test_where_others_may_reach_it_they_call_it_what_they_like() -> None:
+async def test_admin_port_on_all_interfaces_accepts_any_host_name() -> None:
     assert await status_of("node1:9100", listening="0.0.0.0") == 200

@@ -5,11 +5,11 @@ from typing import Any
 import pytest
 
 from chandlery.node.app.diagnosis import (
-    STALL,
+    STALL_SUBJECT,
     diagnose,
     findings,
-    least_wait_ms,
-    remarks,
+    min_network_latency_ms,
+    notices,
 )
 from tests.common.wording import mentions
 from tests.node.app.statuses import LATER, MEMBERS, early, follower, standing, well
@@ -182,26 +182,26 @@ FAULTS: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
 
 
 @pytest.mark.parametrize("name", FAULTS)
-def test_a_fault_is_told_with_its_next_step(name: str) -> None:
+def test_each_fault_is_reported_with_a_suggested_action(name: str) -> None:
     status, words = FAULTS[name]
     assert mentions("\n".join(diagnose(status)), *words)
 
 
-def test_a_node_behind_pruned_peers_asks_for_a_snapshot_and_blames_nobody() -> None:
+def test_node_behind_pruned_peers_is_advised_to_restore_a_snapshot() -> None:
     syncing = {"currentBlock": "0x9", "highestBlock": hex(701)}
     status = standing(rows={"0xbb": GONE}, syncing=syncing) | {"needs_snapshot": True}
     [sentence] = diagnose(status)
     assert mentions(sentence, "9 of 701", "pruned block 10", "chandlery restore")
 
 
-def test_a_stall_comes_before_the_validators_that_cause_it() -> None:
+def test_stall_is_reported_before_the_missing_validators() -> None:
     stall, missing = findings(FAULTS["no quorum"][0])
-    assert stall.subject == STALL
+    assert stall.subject == STALL_SUBJECT
     assert mentions(stall.sentence, "no quorum")
     assert mentions(missing.subject, "0xbb", "0xcc")
 
 
-def test_links_that_a_doubled_key_cuts_are_not_reported_as_further_faults() -> None:
+def test_duplicate_key_is_reported_without_the_link_faults_it_causes() -> None:
     status, _ = FAULTS["a key on two machines, seen by one whose links are cut"]
     assert len(diagnose(status)) == 1
 
@@ -226,7 +226,7 @@ def test_a_healthy_node_has_no_fault(status: dict[str, Any]) -> None:
     assert diagnose(status) == []
 
 
-def test_with_two_nodes_nobody_knows_whose_clock_is_right() -> None:
+def test_clock_skew_between_two_nodes_suggests_checking_both() -> None:
     status = well(
         rows={"0xbb": {"clock_ahead_s": 20.0}, "0xaa": {"clock_ahead_s": 0.0}}
     )
@@ -265,14 +265,14 @@ REMARKS: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
 
 
 @pytest.mark.parametrize("name", REMARKS)
-def test_what_is_no_fault_is_remarked(name: str) -> None:
+def test_harmless_conditions_are_remarks_and_not_faults(name: str) -> None:
     status, words = REMARKS[name]
     assert diagnose(status) == []
-    assert mentions("\n".join(remarks(status)), *words)
+    assert mentions("\n".join(notices(status)), *words)
 
 
-def test_a_healthy_validator_is_worth_no_remark() -> None:
-    assert remarks(well()) == []
+def test_healthy_validator_has_no_remarks() -> None:
+    assert notices(well()) == []
 
 
 def test_the_status_of_an_earlier_release_is_understood() -> None:
@@ -287,19 +287,19 @@ def test_the_status_of_an_earlier_release_is_understood() -> None:
     }
     [sentence] = diagnose(status)
     assert mentions(sentence, "1 of 4", "0xdd", "one more loss")
-    assert remarks(status) == []
+    assert notices(status) == []
 
 
-def test_before_the_genesis_time_all_is_well_and_the_start_is_told() -> None:
+def test_node_before_genesis_time_is_healthy_and_reports_start_time() -> None:
     assert diagnose(early()) == []
-    [remark] = remarks(early())
+    [remark] = notices(early())
     assert mentions(remark, "59 min", "2027-01-31 18:00:00 UTC")
 
 
-def test_founders_who_are_not_there_yet_are_told_before_the_genesis_time() -> None:
+def test_absent_validators_before_genesis_time_are_only_a_remark() -> None:
     status = early(rows={"0xbb": {"signs": False, "connected": False}})
     assert diagnose(status) == []
-    assert mentions(remarks(status)[1], "1 of 4", "yet", "0xbb")
+    assert mentions(notices(status)[1], "1 of 4", "yet", "0xbb")
 
 
 def spread(trip_ms: dict[str, int], **told: dict[str, int]) -> dict[str, Any]:
@@ -312,25 +312,25 @@ def spread(trip_ms: dict[str, int], **told: dict[str, int]) -> dict[str, Any]:
     return well(rows=rows)
 
 
-def test_an_order_waits_for_its_way_and_three_messages_to_a_quorum() -> None:
+def test_minimum_latency_is_gossip_plus_three_consensus_hops() -> None:
     same = spread(
         dict.fromkeys(("0xbb", "0xcc", "0xdd"), 100),
         bb={"0xcc": 100, "0xdd": 100},
         cc={"0xdd": 100},
     )
-    assert least_wait_ms(same) == (150 + 3 * 200) / 4
-    assert mentions(" ".join(remarks(same)), "188 ms")
+    assert min_network_latency_ms(same) == (150 + 3 * 200) / 4
+    assert mentions(" ".join(notices(same)), "188 ms")
 
 
-def test_who_stands_apart_from_a_quorum_holds_up_only_its_own_turns() -> None:
+def test_distant_validator_adds_latency_only_on_its_proposer_turns() -> None:
     near = {"0xbb": 2, "0xcc": 2, "0xdd": 300}
     apart = spread(near, bb={"0xcc": 2, "0xdd": 300}, cc={"0xdd": 300})
-    assert least_wait_ms(apart) == (3 + 4 + 4 + 302) / 4
-    assert mentions(" ".join(remarks(apart)), "0xaa and 0xdd")
+    assert min_network_latency_ms(apart) == (3 + 4 + 4 + 302) / 4
+    assert mentions(" ".join(notices(apart)), "0xaa and 0xdd")
 
 
-def test_a_distance_that_nobody_told_leaves_the_wait_open() -> None:
+def test_minimum_latency_is_unknown_if_round_trip_times_are_missing() -> None:
     half_told = spread({"0xbb": 100, "0xcc": 100, "0xdd": 100})
-    assert least_wait_ms(half_told) is None
-    assert mentions(" ".join(remarks(half_told)), "100 ms")
+    assert min_network_latency_ms(half_told) is None
+    assert mentions(" ".join(notices(half_told)), "100 ms")
     assert not diagnose(half_told)

@@ -17,8 +17,8 @@ from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.networks.layout import (
     DEMO_BALANCE_WEI,
+    LocalNode,
     NetworkPlan,
-    NodePlace,
     create_network,
 )
 from tests.common.wording import mentions
@@ -52,7 +52,7 @@ class OneNode:
             ),
             settings={"log.format": "json", **settings},
         )
-        self.place: NodePlace = create_network(directory, plan)[0]
+        self.place: LocalNode = create_network(directory, plan)[0]
         self.process: subprocess.Popen[bytes] | None = None
         self._log = directory / "node.log"
 
@@ -231,7 +231,7 @@ def balances(node: OneNode) -> list[int | str]:
 
 @pytest.mark.parametrize("kind", ["native", LONG_PYEVM])
 @pytest.mark.slow
-def test_an_archive_answers_for_every_state(node_with: Make, kind: str) -> None:
+def test_archive_node_serves_state_of_every_block(node_with: Make, kind: str) -> None:
     node = node_with(
         executor__kind=kind, storage__archive=True, storage__state_window=1
     )
@@ -245,7 +245,7 @@ def test_an_archive_answers_for_every_state(node_with: Make, kind: str) -> None:
 
 @pytest.mark.parametrize("kind", [LONG_NATIVE, "pyevm"])
 @pytest.mark.slow
-def test_a_window_answers_for_its_states_and_says_that_others_are_gone(
+def test_state_outside_retention_window_is_reported_as_pruned(
     node_with: Make, kind: str
 ) -> None:
     node = node_with(
@@ -265,7 +265,7 @@ def test_a_window_answers_for_its_states_and_says_that_others_are_gone(
 
 
 @pytest.mark.slow
-def test_verification_halts_the_node_when_a_gas_constant_differs(
+def test_cross_verification_halts_node_when_executors_disagree(
     node_with: Make,
 ) -> None:
     node = node_with()
@@ -291,7 +291,7 @@ def test_verification_halts_the_node_when_a_gas_constant_differs(
 
 
 @pytest.mark.slow
-def test_a_native_node_needs_nothing_of_py_evm(node_with: Make) -> None:
+def test_native_executor_node_runs_without_py_evm(node_with: Make) -> None:
     node = node_with()
     node.start(before=WITHOUT_PYEVM)
     assert "on executor native" in node.log

@@ -17,12 +17,12 @@ from chandlery.node.chain.validators import Secp256k1Verifier
 from chandlery.node.config import P2pConfig
 from chandlery.node.driver.context import DriverPorts, DriverSettings
 from chandlery.node.driver.driver import Driver
-from chandlery.node.driver.ports import Lanes
+from chandlery.node.driver.ports import WorkerThreads
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.primitives.secp256k1 import PrivateKey
-from chandlery.node.simulation.machine.ledger import Executions, Ledger, StateDisk
+from chandlery.node.simulation.machine.ledger import ExecutionCache, Ledger, StateDisk
 from chandlery.node.storage.memory import MemoryBlockStore, MemorySafetyLog
-from chandlery.node.storage.safety_log import Binding
+from chandlery.node.storage.safety_log import SafetyLogBinding
 from chandlery.node.storage.system import SystemClock
 from chandlery.node.transport import limits
 from chandlery.node.transport.mesh import Mesh
@@ -52,17 +52,17 @@ class Node:
         self.address, self.line = key.address, f"0x{key.address.hex()}@{HOST}:{port}"
         self.mesh = Mesh(config, key, genesis, Path("unused"))
         identity = bytes(16)
-        binding = Binding(identity, key.address, genesis.digest)
+        binding = SafetyLogBinding(identity, key.address, genesis.digest)
         ports = DriverPorts(
             SystemClock(),
-            Lanes(inline, inline, inline, inline),  # type: ignore[arg-type]
+            WorkerThreads(inline, inline, inline, inline),  # type: ignore[arg-type]
             MemoryBlockStore(identity),
             MemorySafetyLog(binding),
-            Ledger(genesis, StateDisk(), Executions()),
+            Ledger(genesis, StateDisk(), ExecutionCache()),
             self.mesh,
             key,
             Secp256k1Verifier(),
-            book=self.mesh.book,
+            address_book=self.mesh.address_book,
         )
         pool = TxPool()
         self.url = f"http://{HOST}:{port}/public"
@@ -167,7 +167,7 @@ def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     respond late.
     """
     monkeypatch.setattr(limits, "HANDSHAKE_TIMEOUT_S", 60.0)
-    monkeypatch.setattr(limits, "HEARTBEAT_S", 60.0)
+    monkeypatch.setattr(limits, "HEARTBEAT_TIMEOUT_S", 60.0)
 
 
 async def assert_all_follow(made: Crowd, count: int) -> None:
@@ -182,7 +182,7 @@ async def assert_all_follow(made: Crowd, count: int) -> None:
 
 
 @pytest.mark.timeout(120)
-async def test_one_validator_serves_two_of_six_followers() -> None:
+async def test_six_followers_sync_when_validator_has_only_two_slots() -> None:
     async with crowd(validators=1, places=2) as made:
         await assert_all_follow(made, 6)
         (validator,), last = made.validators, made.followers[-1]
@@ -196,6 +196,6 @@ async def test_one_validator_serves_two_of_six_followers() -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(1_800)
-async def test_each_of_four_validators_serves_sixteen_of_eighty() -> None:
+async def test_eighty_followers_sync_with_sixteen_per_validator() -> None:
     async with crowd(validators=4, places=16) as made:
         await assert_all_follow(made, 80)

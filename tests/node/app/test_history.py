@@ -12,7 +12,11 @@ import pytest
 from chandlery.node.app import chain as node_chain
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.genesis import load_genesis
-from chandlery.node.chain.proofs import CertifiedHeader, SetChange, verify_finality
+from chandlery.node.chain.proofs import (
+    CertifiedHeader,
+    ValidatorSetChange,
+    verify_finality,
+)
 from chandlery.node.chain.validators import CommitCertificate
 from chandlery.node.config import ConfigError, RpcConfig, load_config
 from chandlery.node.driver.ports import StorageFailed
@@ -93,7 +97,7 @@ async def test_old_blocks_and_states_are_never_read_on_the_event_loop(
     assert threading.current_thread() not in threads
 
 
-async def test_an_indexed_query_spans_the_chain_and_reads_only_its_blocks(folder):
+async def test_indexed_log_query_is_exempt_from_block_range_limit(folder):
     async with opened(folder, **{"rpc.max_log_blocks": 3}) as node:
         await until(lambda: node.chain._log_index.height == HEIGHT)
         [found] = await rpc(node, "eth_getLogs", logs_filter(20))
@@ -113,15 +117,17 @@ async def test_parallel_scans_all_succeed_while_the_cache_overflows(
         assert {len(logs) for logs in await asyncio.gather(*scans)} == {HEIGHT // 10}
 
 
-async def test_stuck_scans_delay_no_other_read_and_their_queue_expires(
+async def test_stuck_scans_do_not_block_other_reads_and_queued_scans_expire(
     folder, monkeypatch
 ):
     release = threading.Event()
     async with opened(folder) as node:
-        stuck = [node.chain.scan(release.wait) for _ in range(node_chain.SCAN_THREADS)]
+        stuck = [
+            node.chain.run_scan(release.wait) for _ in range(node_chain.SCAN_THREADS)
+        ]
         try:
             monkeypatch.setattr(node_chain, "MAX_SCAN_WAIT_S", -1)
-            queued = node.chain.scan(lambda: None)
+            queued = node.chain.run_scan(lambda: None)
             assert await rpc(node, "eth_getBalance", CONTRACT, "0x5") == "0x0"
         finally:
             release.set()
@@ -156,7 +162,7 @@ def certified(fields: dict) -> CertifiedHeader:
     return CertifiedHeader(Header.decode(header), CommitCertificate.decode(seals))
 
 
-async def test_a_pruned_node_says_what_it_lacks_and_still_proves_receipts(
+async def test_pruned_node_reports_missing_history_and_still_proves_receipts(
     folder, history
 ):
     async with opened(folder) as node:
@@ -179,7 +185,7 @@ async def test_a_pruned_node_says_what_it_lacks_and_still_proves_receipts(
         assert node.driver.store.blocks(1, 10, 10**6) == []
         proof = await rpc(node, "qbft_getReceiptProof", transaction_of(history, 500))
     changes = [
-        SetChange(
+        ValidatorSetChange(
             certified(one), tuple(bytes.fromhex(a[2:]) for a in one["validators"])
         )
         for one in proof["changes"]
@@ -227,7 +233,7 @@ async def test_interrupted_pruning_is_finished_by_the_next_start(
     assert_pruned(folder)
 
 
-async def test_a_rebuilt_index_includes_blocks_kept_below_the_oldest(folder, history):
+async def test_rebuilt_index_includes_blocks_retained_after_pruning(folder, history):
     await prune(folder, **PRUNING)
     (folder / "blocks" / "index.db").unlink()
     async with opened(folder, **PRUNING) as node:
@@ -237,7 +243,7 @@ async def test_a_rebuilt_index_includes_blocks_kept_below_the_oldest(folder, his
             assert receipt["blockNumber"] == hex(height)
 
 
-async def test_a_pruned_node_without_its_state_names_the_restore(folder):
+async def test_pruned_node_without_state_suggests_restore(folder):
     await prune(folder, **PRUNING)
     shutil.rmtree(folder / "state")
     with pytest.raises(StorageFailed, match="chandlery restore"):
@@ -252,6 +258,6 @@ async def test_a_pruned_node_without_its_state_names_the_restore(folder):
         ({**PRUNING, "storage.keep_blocks": 100}, "512 or more"),
     ],
 )
-def test_pruning_settings_that_cannot_work_are_refused(history, settings, cause):
+def test_invalid_pruning_settings_are_rejected(history, settings, cause):
     with pytest.raises(ConfigError, match=cause):
         load_config(history.directory, settings)

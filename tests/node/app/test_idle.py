@@ -13,20 +13,20 @@ from typing import Any
 import pytest
 
 from chandlery.node.app import chain as chain_module
-from chandlery.node.app.chain import BLOCK_BYTES, NodeChain, RecentBlocks
+from chandlery.node.app.chain import BLOCK_OVERHEAD_BYTES, NodeChain, RecentBlocks
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.config import RpcConfig
 from chandlery.node.driver.context import DriverPorts
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.heads import FinalBlock
-from chandlery.node.driver.ports import Lanes
+from chandlery.node.driver.ports import WorkerThreads
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.rpc.service import RpcService
 from chandlery.node.simulation.machine.ledger import Ledger, StateDisk
 from chandlery.node.simulation.machine.virtual_time import NodeClock, VirtualLoop
 from chandlery.node.storage.memory import MemoryBlockStore, MemorySafetyLog
-from chandlery.node.storage.safety_log import Binding
+from chandlery.node.storage.safety_log import SafetyLogBinding
 from chandlery.node.txpool.pool import TxPool
 from tests.node.driver.cluster import (
     CHAIN_ID,
@@ -49,20 +49,20 @@ class Disk(MemoryBlockStore):
 
     def append(self, final: FinalBlock) -> None:
         super().append(final)
-        for gone in self._finals[-2:-1]:
+        for gone in self._final_blocks[-2:-1]:
             del self._heights[gone.header.digest]
-            self._finals[-2] = None  # type: ignore[call-overload]
+            self._final_blocks[-2] = None  # type: ignore[call-overload]
 
 
 async def growth(loop: VirtualLoop) -> float:
     """Return the memory growth in bytes per block, measured after a warm-up."""
     genesis, key = genesis_of(1, ConsensusConfig()), key_of(0)
-    log = MemorySafetyLog(Binding(bytes(16), key.address, genesis.digest))
+    log = MemorySafetyLog(SafetyLogBinding(bytes(16), key.address, genesis.digest))
     clock, pool = NodeClock(loop), TxPool()
     work: Any = inline
     ports = DriverPorts(
         clock,
-        Lanes(work, work, work, work),
+        WorkerThreads(work, work, work, work),
         Disk(),
         log,
         Ledger(genesis, StateDisk()),
@@ -97,10 +97,10 @@ async def growth(loop: VirtualLoop) -> float:
 
 
 @pytest.mark.slow
-def test_blocks_without_transactions_leave_nothing_in_memory(
+def test_empty_blocks_do_not_grow_node_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    few = 10 * BLOCK_BYTES
+    few = 10 * BLOCK_OVERHEAD_BYTES
     monkeypatch.setattr(chain_module, "RecentBlocks", lambda *_: RecentBlocks(few))
     loop = VirtualLoop()
     try:

@@ -12,7 +12,7 @@ import pytest
 
 from chandlery.node.app import salvage
 from chandlery.node.execution.executor import ExecutorFailed
-from chandlery.node.storage.directory import is_returning
+from chandlery.node.storage.directory import has_lost_log_marker
 from tests.node.app.history import LOGGER, opened, write_history
 from tests.node.app.test_snapshots import head_and_signing, heights, run
 
@@ -79,7 +79,7 @@ async def test_a_restore_can_be_repeated_after_a_kill_at_any_step(
         if code != KILLED:
             break
         if is_disk_lost and (directory / "key.json").exists():
-            assert is_returning(directory)
+            assert has_lost_log_marker(directory)
             assert (directory / "tls/key.pem").exists()
         if not is_disk_lost:
             assert head_and_signing(directory) in [(5, True), (HEIGHT, False)]
@@ -92,7 +92,7 @@ async def test_a_restore_can_be_repeated_after_a_kill_at_any_step(
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="changing the user needs root")
-def test_another_users_state_is_not_mistaken_for_damage(backup: Path) -> None:
+def test_state_owned_by_another_user_is_not_treated_as_damaged(backup: Path) -> None:
     with TemporaryDirectory() as name:
         folder = Path(name)
         directory = write_history(folder / "node", 20).directory
@@ -107,7 +107,7 @@ def test_another_users_state_is_not_mistaken_for_damage(backup: Path) -> None:
         assert not (directory / "state.replaced").exists()
 
 
-def test_a_full_disk_does_not_cost_an_archive_its_state(
+def test_restore_on_full_disk_keeps_the_existing_state(
     tmp_path: Path, backup: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> None:

@@ -11,7 +11,7 @@ from chandlery.node.app.journals import (
     MAX_OBSOLETE_BYTES,
     NODES_FILE,
     FilePoolJournal,
-    KnownNodes,
+    KnownNodesFile,
 )
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.gossip.records import RecordKind, sign_record
@@ -33,36 +33,36 @@ def written(path: Path, *raws: bytes) -> FilePoolJournal:
     return journal
 
 
-def test_only_write_touches_the_disk(tmp_path: Path) -> None:
+def test_journal_entries_reach_disk_only_on_write(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     journal = written(path, RAWS[0])
     journal.add(named(RAWS[1]))
-    assert journal.is_behind
+    assert journal.has_unwritten_changes
     assert FilePoolJournal(path).load() == [RAWS[0]]
     journal.write()
     assert FilePoolJournal(path).load() == [RAWS[0], RAWS[1]]
     journal.close()
 
 
-def test_what_was_accepted_is_loaded_in_its_order(tmp_path: Path) -> None:
+def test_journal_loads_transactions_in_accepted_order(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     journal = written(path, *RAWS[:3])
     journal.add(named(RAWS[3]))
-    assert journal.is_behind
+    assert journal.has_unwritten_changes
     journal.write()  # Omitting `close` simulates a killed process.
-    assert not journal.is_behind
+    assert not journal.has_unwritten_changes
     assert FilePoolJournal(path).load() == RAWS[:4]
 
 
-def test_what_left_the_pool_does_not_come_back(tmp_path: Path) -> None:
+def test_removed_transactions_are_not_reloaded(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     journal = written(path, *RAWS)
-    journal.forget([keccak256(RAWS[1]), keccak256(b"of another node's clients")])
+    journal.remove([keccak256(RAWS[1]), keccak256(b"of another node's clients")])
     journal.close()
     assert FilePoolJournal(path).load() == [RAWS[0], *RAWS[2:]]
 
 
-def test_a_tail_torn_at_any_byte_costs_only_the_last_record(tmp_path: Path) -> None:
+def test_torn_journal_tail_loses_only_the_last_record(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     written(path, *RAWS[:2])
     two = path.read_bytes()
@@ -73,7 +73,7 @@ def test_a_tail_torn_at_any_byte_costs_only_the_last_record(tmp_path: Path) -> N
         assert FilePoolJournal(path).load() == RAWS[:2], length
 
 
-def test_after_a_torn_tail_new_records_are_read(tmp_path: Path) -> None:
+def test_records_appended_after_a_torn_tail_are_loaded(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     written(path, *RAWS[:2])
     path.write_bytes(path.read_bytes()[:-1])
@@ -84,7 +84,7 @@ def test_after_a_torn_tail_new_records_are_read(tmp_path: Path) -> None:
     assert FilePoolJournal(path).load() == [RAWS[0], RAWS[4]]
 
 
-def test_a_changed_byte_is_noticed(tmp_path: Path) -> None:
+def test_corrupted_journal_record_is_not_loaded(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     written(path, RAWS[0])
     damaged = bytearray(path.read_bytes())
@@ -93,20 +93,20 @@ def test_a_changed_byte_is_noticed(tmp_path: Path) -> None:
     assert FilePoolJournal(path).load() == []
 
 
-def test_the_file_does_not_grow_with_what_has_left(tmp_path: Path) -> None:
+def test_journal_is_compacted_as_transactions_are_removed(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     journal = written(path, RAWS[0])
     for number in range(60):
         raw = number.to_bytes(2, "big") * 50_000
         journal.add(named(raw))
         journal.write()
-        journal.forget([keccak256(raw)])
+        journal.remove([keccak256(raw)])
         assert path.stat().st_size < MAX_OBSOLETE_BYTES + 300_000
     journal.close()
     assert FilePoolJournal(path).load() == [RAWS[0]]
 
 
-def test_a_disk_that_fails_is_logged_and_made_good(
+def test_failed_journal_write_is_logged_and_retried(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     path = tmp_path / "folder" / "journal"
@@ -129,23 +129,23 @@ RECORDS = [
 ]
 
 
-def test_records_come_back_from_the_file(tmp_path: Path) -> None:
-    kept = KnownNodes(tmp_path)
+def test_known_node_records_round_trip_through_file(tmp_path: Path) -> None:
+    kept = KnownNodesFile(tmp_path)
     assert kept.load(DOMAIN, VERIFIER) == []
     kept.save(RECORDS)
     assert kept.load(DOMAIN, VERIFIER) == RECORDS
     kept.save(RECORDS[1:])
-    assert KnownNodes(tmp_path).load(DOMAIN, VERIFIER) == RECORDS[1:]
+    assert KnownNodesFile(tmp_path).load(DOMAIN, VERIFIER) == RECORDS[1:]
 
 
-def test_damaged_and_foreign_lines_are_left_out(tmp_path: Path) -> None:
-    KnownNodes(tmp_path).save(RECORDS)
+def test_damaged_or_other_chain_node_records_are_skipped(tmp_path: Path) -> None:
+    KnownNodesFile(tmp_path).save(RECORDS)
     path = tmp_path / NODES_FILE
     first, second, third = path.read_text().splitlines()
     changed = second.replace("30", "31", 1)
     path.write_text("\n".join([first[:40], changed, "zz", "", third]))
-    assert KnownNodes(tmp_path).load(DOMAIN, VERIFIER) == RECORDS[2:]
+    assert KnownNodesFile(tmp_path).load(DOMAIN, VERIFIER) == RECORDS[2:]
     other = SigningDomain(7_002, ZERO_HASH)
-    assert KnownNodes(tmp_path).load(other, VERIFIER) == []
+    assert KnownNodesFile(tmp_path).load(other, VERIFIER) == []
     path.write_bytes(b"\xff\xfe")
-    assert KnownNodes(tmp_path).load(DOMAIN, VERIFIER) == []
+    assert KnownNodesFile(tmp_path).load(DOMAIN, VERIFIER) == []

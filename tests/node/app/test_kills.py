@@ -49,10 +49,10 @@ async def maintain(folder: Path, begin, settings: dict) -> None:
     log_index.STEP_BLOCKS = maintenance.PRUNE_STEP_BLOCKS = 10
     config, genesis = load_config(folder, settings), load_genesis(folder)
     with ExitStack() as stack:
-        *_, work = main._open_ports(stack, config, genesis, key_of("v1"))
+        *_, work = main._open_driver_ports(stack, config, genesis, key_of("v1"))
         if not work.keep_blocks:
             begin()
-        while work.index.extend():
+        while work.index.index_next_batch():
             pass
         begin()
         await work.prune(ThreadOffload("maintenance"))
@@ -124,7 +124,9 @@ def check(operation, folder: Path) -> None:
 @pytest.mark.parametrize(
     "operation", [snapshot, restore, prune, index_logs, index_states]
 )
-def test_a_kill_at_any_moment_loses_nothing(original, tmp_path, operation):
+def test_sigkill_during_storage_maintenance_loses_no_data(
+    original, tmp_path, operation
+):
     processes = multiprocessing.get_context("forkserver")
     processes.set_forkserver_preload([__name__])
     chance, took_s, exits = random.Random(operation.__name__), None, []

@@ -5,10 +5,10 @@ import json
 import logging
 
 from chandlery.node.app.logs import (
-    REPEAT_S,
+    REPEAT_INTERVAL_S,
     UNTHROTTLED_REPEATS,
     JsonFormatter,
-    Repetitions,
+    RepeatFilter,
 )
 from tests.common.wording import figures_in
 
@@ -19,7 +19,7 @@ class Log:
     def __init__(self) -> None:
         self._out = io.StringIO()
         self._handler = logging.StreamHandler(self._out)
-        self._handler.addFilter(Repetitions())
+        self._handler.addFilter(RepeatFilter())
         self._handler.setFormatter(JsonFormatter())
 
     def say(self, at_s: float, message: str, *args: object, **extra: object) -> None:
@@ -35,7 +35,7 @@ class Log:
         return [json.loads(line)["message"] for line in lines]
 
 
-def test_an_hour_of_one_sentence_is_a_line_a_minute_that_counts_the_rest() -> None:
+def test_repeated_message_is_logged_once_a_minute_with_a_count() -> None:
     log = Log()
     hour_s, each_s = 3_600, 0.5
     for number in range(int(hour_s / each_s)):
@@ -46,20 +46,20 @@ def test_an_hour_of_one_sentence_is_a_line_a_minute_that_counts_the_rest() -> No
     assert said.endswith(" (119 similar messages suppressed)")
 
 
-def test_a_sentence_about_another_peer_is_another_one() -> None:
+def test_log_throttling_is_per_peer() -> None:
     log = Log()
     for number in range(64):
         log.say(1_000, "connected", peer=bytes([number]))
     assert len(log.messages) == 64
 
 
-def test_after_a_quiet_minute_all_is_said_again() -> None:
+def test_log_throttling_resets_after_a_quiet_minute() -> None:
     log = Log()
     for number in range(2 * UNTHROTTLED_REPEATS):
         log.say(1_000, "lost %d", number)
     assert len(log.messages) == UNTHROTTLED_REPEATS
-    log.say(1_000 + REPEAT_S, "lost %d", 99)
+    log.say(1_000 + REPEAT_INTERVAL_S, "lost %d", 99)
     assert log.messages[-1].startswith("lost 99")
     assert figures_in(log.messages[-1]) == [99, 10]
-    log.say(1_000 + REPEAT_S, "lost %d", 100)
+    log.say(1_000 + REPEAT_INTERVAL_S, "lost %d", 100)
     assert log.messages[-1] == "lost 100"

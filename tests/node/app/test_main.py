@@ -10,7 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.app.main import _open_ports, _unused_cores, open_state
+from chandlery.node.app.main import (
+    _open_driver_ports,
+    _unused_cores_warning,
+    open_state,
+)
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import ExecutorConfig, load_config
 from chandlery.node.execution.executor import StateSettings
@@ -23,7 +27,7 @@ from tests.node.driver.cluster import Cluster, transfer
 CONFIG = ExecutorConfig(kind="pyevm")
 
 
-async def test_a_state_ahead_of_the_block_log_is_put_aside(tmp_path: Path) -> None:
+async def test_state_ahead_of_block_log_is_moved_aside(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         node = cluster.nodes[0]
         for nonce in range(20):
@@ -49,38 +53,38 @@ async def test_a_state_ahead_of_the_block_log_is_put_aside(tmp_path: Path) -> No
     lost.close()
 
 
-async def test_the_mesh_hears_what_the_driver_tells_of_peers(tmp_path: Path) -> None:
+async def test_driver_callbacks_are_wired_to_the_mesh(tmp_path: Path) -> None:
     """These callbacks default to no-ops, so no other test would notice them missing."""
     plan = NetworkPlan(validators=1, rpc_port=0, p2p_port=0, accounts=1)
     folder = create_network(tmp_path / "net", plan)[0].directory
     async with AsyncExitStack() as stack:
-        ports, mesh, _ = _open_ports(
+        ports, mesh, _ = _open_driver_ports(
             stack, load_config(folder), load_genesis(folder), load_node_key(folder)
         )
         assert ports.on_wasted == mesh.on_wasted
-        assert ports.on_settings == mesh.slots.use_settings
+        assert ports.on_settings == mesh.slots.apply_settings
 
 
-def test_a_copied_node_is_told_that_it_leaves_cores_unused(
+def test_node_copied_from_local_network_warns_about_unused_cores(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "cpu_count", lambda: 8)
     plan = NetworkPlan(validators=2, rpc_port=0, p2p_port=0, accounts=1)
     place, _ = create_network(tmp_path / "net", plan)
-    assert _unused_cores(load_config(place.directory, environment={})) == ""
+    assert _unused_cores_warning(load_config(place.directory, environment={})) == ""
     copy = tmp_path / "elsewhere" / "node1"
     shutil.copytree(place.directory, copy)
-    said = _unused_cores(load_config(copy, environment={}))
+    said = _unused_cores_warning(load_config(copy, environment={}))
     assert mentions(said, "4 of 8 cores", "`threads`")
     (copy / "node.toml").write_text("")
-    assert _unused_cores(load_config(copy, environment={})) == ""
+    assert _unused_cores_warning(load_config(copy, environment={})) == ""
 
 
 FAULTS = """
 import resource, sys
-from chandlery.node.app.main import keep_freed_memory
+from chandlery.node.app.main import tune_malloc
 if sys.argv[1:]:
-    keep_freed_memory()
+    tune_malloc()
 for _ in range(5):
     before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
     answer = [b"x" * (2 << 20) for _ in range(4)]
@@ -91,7 +95,7 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc is told")
 @pytest.mark.slow
-def test_the_memory_of_a_large_answer_serves_the_next() -> None:
+def test_reusing_freed_memory_reduces_page_faults_for_large_responses() -> None:
     plain, kept = (
         int(subprocess.check_output([sys.executable, "-c", FAULTS, *words]))
         for words in ((), ("keep",))

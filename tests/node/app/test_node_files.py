@@ -8,9 +8,9 @@ import pytest
 
 from chandlery.common.ethereum import rlp
 from chandlery.node.config import load_config
-from chandlery.node.networks.founding import own_line
+from chandlery.node.networks.founding import read_own_founder
 from chandlery.node.networks.node_files import unpack_files
-from chandlery.node.storage.directory import is_returning
+from chandlery.node.storage.directory import has_lost_log_marker
 from chandlery.node.storage.snapshot_file import (
     SnapshotReader,
     read_manifest,
@@ -64,7 +64,7 @@ def test_a_backup_with_keys_restores_a_lost_disk(node, backup):
     assert head_and_signing(node) == (2, False)
 
 
-def test_a_backup_without_keys_has_no_secret_and_gives_a_new_token(
+def test_backup_without_keys_has_no_secrets_and_restores_a_new_token(
     node, backup, tmp_path
 ):
     packed = read_manifest(backup).files
@@ -87,7 +87,9 @@ def test_restore_keeps_files_that_changed_after_the_backup(node, backup):
     assert (node / "shop.json").read_text() == "newer"
 
 
-def test_another_node_takes_neither_keys_nor_settings(node, backup, tmp_path):
+def test_restore_on_another_node_copies_neither_keys_nor_settings(
+    node, backup, tmp_path
+):
     other = tmp_path / "other"
     assert run("snapshot", node, backup, "--keys") == 0
     assert join(node, other, "--snapshot", backup) == run("restore", other, backup) == 0
@@ -102,7 +104,7 @@ def test_another_node_takes_neither_keys_nor_settings(node, backup, tmp_path):
 @pytest.mark.parametrize(
     ("name", "code"), [("invited", 0), ("../x.pem", 1), ("blocks/x.pem", 1)]
 )
-def test_altered_files_are_not_installed(node, backup, name, code):
+def test_tampered_files_in_a_backup_are_not_installed(node, backup, name, code):
     (node / "invited").unlink()
     with backup.open("rb") as file:
         reader = SnapshotReader(file)
@@ -119,12 +121,12 @@ def test_join_with_the_key_restores_settings_with_new_ports(node, backup, tmp_pa
     config = load_config(new)
     assert (config.storage.archive, config.rpc.port) == (False, 1234)
     assert (new / "invited").exists()
-    assert is_returning(new)
+    assert has_lost_log_marker(new)
 
 
 @pytest.mark.parametrize("is_copied", [False, True])
 @pytest.mark.parametrize("command", ["join", "agree"])
-def test_only_a_newly_generated_key_may_sign_at_once(
+def test_only_a_newly_generated_key_may_sign_immediately(
     node, tmp_path, command, is_copied
 ):
     new = tmp_path / "new"
@@ -134,7 +136,7 @@ def test_only_a_newly_generated_key_may_sign_at_once(
     agree = (
         "genesis",
         "agree",
-        own_line(new).line,
+        read_own_founder(new).line,
         "--time",
         1_700_000_000,
         "--node",

@@ -54,7 +54,7 @@ async def get(node: Node, path: str) -> tuple[int, str]:
         return answer.status, await answer.text()
 
 
-async def test_a_transaction_is_refused_for_the_gas_that_it_uses_not_declares(
+async def test_gas_cap_applies_to_gas_used_and_not_to_gas_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gas_cap, "gas_cap", lambda *_: 100_000)
@@ -67,13 +67,15 @@ async def test_a_transaction_is_refused_for_the_gas_that_it_uses_not_declares(
         assert int(receipt["gasUsed"], 16) == 21_000
 
 
-def test_the_gas_cap_follows_the_executor_and_the_round_timeout() -> None:
+def test_gas_cap_depends_on_executor_and_round_timeout() -> None:
     assert gas_cap.gas_cap("native", 500) == 60_000_000
     assert gas_cap.gas_cap("native", 2_000) == 240_000_000
     assert gas_cap.gas_cap("native, verified with pyevm", 500) == 8_000_000
 
 
-async def test_a_sender_learns_the_status_of_a_transaction(tmp_path: Path) -> None:
+async def test_get_transaction_status_reports_dropped_and_included(
+    tmp_path: Path,
+) -> None:
     async with first_node(tmp_path, 1) as node:
 
         async def status(raw: bytes) -> Any:
@@ -99,7 +101,7 @@ async def test_a_validator_without_peers_is_not_ready(tmp_path: Path) -> None:
         assert (await get(node, "/ready"))[0] == 503
 
 
-async def test_senders_but_not_operators_are_served_on_the_public_port(
+async def test_public_port_offers_transaction_status_but_no_admin_methods(
     tmp_path: Path,
 ) -> None:
     async with first_node(tmp_path, 1) as node:

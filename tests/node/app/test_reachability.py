@@ -10,9 +10,9 @@ from chandlery.node.app.diagnosis import diagnose
 from chandlery.node.app.reachability import (
     AddressMissing,
     endpoint_finder,
-    hindrance,
-    is_own,
-    reaches_itself,
+    is_local_address,
+    is_reachable,
+    unreachable_reason,
     wait_for_addresses,
 )
 from chandlery.node.config import AUTO, P2pConfig
@@ -28,7 +28,7 @@ def status(endpoint: str, *peers: dict[str, object]) -> dict[str, object]:
     return {**well(), "endpoint": endpoint, "peers": told}
 
 
-def test_who_tells_no_address_is_told_what_it_means_and_what_to_set() -> None:
+def test_validator_without_announced_address_is_advised_to_set_one() -> None:
     (said,) = diagnose(status("", FAR))
     assert mentions(said, "chain can stop")
     assert "chandlery join --address HOST:PORT" in said
@@ -37,28 +37,29 @@ def test_who_tells_no_address_is_told_what_it_means_and_what_to_set() -> None:
 @pytest.mark.parametrize(
     "fine", [status("", NEAR), status("anna.example:30301", FAR), well()]
 )
-def test_one_machine_and_nodes_that_tell_their_address_need_nothing(
+def test_local_or_announced_nodes_have_no_reachability_problem(
     fine: dict[str, object],
 ) -> None:
-    assert hindrance(fine) == ""
+    assert unreachable_reason(fine) == ""
     assert diagnose(fine) == []
 
 
-def test_a_closed_port_is_noticed_unless_somebody_came_in() -> None:
+def test_closed_port_is_unreachable_unless_an_inbound_peer_exists() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-        assert reaches_itself(status(f"127.0.0.1:{port}", FAR))
-    assert not reaches_itself(status(f"127.0.0.1:{port}", FAR))
+        assert is_reachable(status(f"127.0.0.1:{port}", FAR))
+    assert not is_reachable(status(f"127.0.0.1:{port}", FAR))
     came = {"endpoint": "198.51.100.7", "inbound": True}
-    assert reaches_itself(status(f"127.0.0.1:{port}", FAR, came))
+    assert is_reachable(status(f"127.0.0.1:{port}", FAR, came))
 
 
-def test_a_node_is_found_where_peers_see_it_only_if_its_machine_has_that_address(
+def test_observed_address_is_announced_only_if_assigned_to_this_host(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     own = "198.51.100.7"
     monkeypatch.setattr(
-        "chandlery.node.app.reachability.is_own", lambda host: host in (own, "fd12::1")
+        "chandlery.node.app.reachability.is_local_address",
+        lambda host: host in (own, "fd12::1"),
     )
     found = endpoint_finder(P2pConfig(address=AUTO, port=30303))
     assert found(own) == f"{own}:30303"
@@ -77,21 +78,21 @@ ELSEWHERE = "192.0.2.1"
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0", "", "localhost"])
-def test_addresses_of_this_machine_are_there(host: str) -> None:
-    assert is_own(host)
+def test_local_interface_addresses_are_recognized_as_own(host: str) -> None:
+    assert is_local_address(host)
 
 
-async def test_an_address_that_never_comes_is_named() -> None:
-    assert not is_own(ELSEWHERE)
+async def test_waiting_for_a_missing_address_times_out_and_names_it() -> None:
+    assert not is_local_address(ELSEWHERE)
     with pytest.raises(AddressMissing, match=ELSEWHERE):
         await wait_for_addresses(["127.0.0.1", ELSEWHERE], longest_s=0)
 
 
-async def test_the_node_goes_on_once_the_address_is_there(
+async def test_startup_continues_once_the_bind_address_appears(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     looks = iter([False, False, True])
-    monkeypatch.setattr(own_addresses, "is_own", lambda _: next(looks))
-    monkeypatch.setattr(own_addresses, "LOOK_S", 0)
+    monkeypatch.setattr(own_addresses, "is_local_address", lambda _: next(looks))
+    monkeypatch.setattr(own_addresses, "POLL_INTERVAL_S", 0)
     await asyncio.wait_for(wait_for_addresses([ELSEWHERE]), 10)
     assert next(looks, None) is None

@@ -54,17 +54,17 @@ async def call(node: Node, *params: Any) -> dict[str, Any]:
 def beside(node: Node, monkeypatch: pytest.MonkeyPatch) -> list[object]:
     """Return a list that records the work handed to worker threads."""
     given: list[object] = []
-    blocking = node.chain.blocking
+    blocking = node.chain.run_blocking
 
     def noted(work: Callable[[], Any]) -> Any:
         given.append(work)
         return blocking(work)
 
-    monkeypatch.setattr(node.chain, "blocking", noted)
+    monkeypatch.setattr(node.chain, "run_blocking", noted)
     return given
 
 
-async def test_a_brief_call_at_the_head_needs_no_thread(
+async def test_cheap_call_at_head_runs_without_a_worker_thread(
     node: Node, beside: list[object]
 ) -> None:
     answer = await call(node, READ, "latest")
@@ -83,7 +83,7 @@ async def test_a_brief_call_at_the_head_needs_no_thread(
         (READ, "latest", {f"0x{n:040x}": {"balance": "0x1"} for n in range(99, 999)}),
     ],
 )
-async def test_long_lists_and_overrides_of_a_call_are_parsed_on_a_thread(
+async def test_large_call_arguments_are_parsed_on_a_worker_thread(
     node: Node, params: tuple, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     threads, parse = [], call_arguments.parse_overrides
@@ -109,19 +109,19 @@ async def test_long_lists_and_overrides_of_a_call_are_parsed_on_a_thread(
         (READ, "latest", {READ["to"]: {"code": "0xfe"}}),
     ],
 )
-async def test_whatever_else_is_said_of_a_call_counts(
+async def test_inline_call_honours_gas_chain_id_block_and_overrides(
     node: Node, params: tuple
 ) -> None:
     assert "error" in await call(node, *params)
 
 
 @pytest.mark.parametrize("node", [{"rpc.call_gas_cap": 21_100}], indirect=True)
-async def test_the_operators_limit_of_gas_holds_for_brief_calls(node: Node) -> None:
+async def test_configured_gas_cap_applies_to_inline_calls(node: Node) -> None:
     assert "gas" in (await call(node, READ))["error"]["message"]
 
 
 @pytest.mark.parametrize("node", [{"rpc.rate_per_s": 2}], indirect=True)
-async def test_each_request_counts_once_and_none_beyond_the_limit_is_run(
+async def test_rate_limit_counts_each_request_once_and_runs_none_beyond_it(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     frozen = SimpleNamespace(monotonic=lambda: 0.0)

@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 from chandlery.node.app.chain import (
-    BLOCK_BYTES,
-    ITEM_BYTES,
+    BLOCK_OVERHEAD_BYTES,
+    ITEM_OVERHEAD_BYTES,
     MAX_RECENT_BLOCKS,
     RecentBlocks,
 )
@@ -16,7 +16,7 @@ from chandlery.node.driver.heads import BlockAndReceipts
 from tests.node.execution.local_chain import genesis_for
 
 SMALL = 10
-ROOM_FOR_TWO = 2 * (BLOCK_BYTES + 2 * (ITEM_BYTES + SMALL))
+ROOM_FOR_TWO = 2 * (BLOCK_OVERHEAD_BYTES + 2 * (ITEM_OVERHEAD_BYTES + SMALL))
 
 
 def head(number: int, size: int) -> BlockAndReceipts:
@@ -24,7 +24,7 @@ def head(number: int, size: int) -> BlockAndReceipts:
     return BlockAndReceipts(Block(header, (bytes(size),)), (bytes(size),))
 
 
-def test_what_was_put_is_found_and_the_rest_is_not() -> None:
+def test_cache_returns_stored_blocks_and_none_for_others() -> None:
     recent = RecentBlocks()
     first = head(1, SMALL)
     recent.put(first)
@@ -32,7 +32,7 @@ def test_what_was_put_is_found_and_the_rest_is_not() -> None:
     assert recent.get(2) is None
 
 
-def test_the_oldest_goes_when_the_bytes_are_used_up() -> None:
+def test_oldest_block_is_evicted_at_the_byte_limit() -> None:
     recent = RecentBlocks(ROOM_FOR_TWO)
     for number in range(1, 4):
         recent.put(head(number, SMALL))
@@ -43,7 +43,7 @@ def test_the_oldest_goes_when_the_bytes_are_used_up() -> None:
     ]
 
 
-def test_one_that_is_too_large_is_kept_alone() -> None:
+def test_oversized_block_evicts_all_other_blocks() -> None:
     recent = RecentBlocks(ROOM_FOR_TWO)
     recent.put(head(1, SMALL))
     recent.put(head(2, ROOM_FOR_TWO))
@@ -53,7 +53,7 @@ def test_one_that_is_too_large_is_kept_alone() -> None:
     assert recent.get(2) is None
 
 
-def test_of_empty_blocks_only_the_newest_thousand_are_kept() -> None:
+def test_cache_keeps_a_bounded_number_of_empty_blocks() -> None:
     recent, empty = RecentBlocks(), head(1, SMALL).block.header
     for number in range(2 * MAX_RECENT_BLOCKS):
         recent.put(BlockAndReceipts(Block(replace(empty, number=number), ()), ()))
@@ -70,14 +70,16 @@ def test_putting_a_block_twice_counts_it_once() -> None:
 
 
 @pytest.mark.parametrize("transactions", [0, 20])
-def test_what_is_counted_is_what_python_takes(transactions: int) -> None:
+def test_cache_size_estimate_matches_measured_memory(transactions: int) -> None:
     blocks, size = 200, 100
     header = genesis_for().header
     raws = tuple(bytes([1, n]) + bytes(size) for n in range(transactions))
     encoded = [
         Block(replace(header, number=1_000 + n), raws).encode() for n in range(blocks)
     ]
-    counted = (BLOCK_BYTES + 2 * transactions * (ITEM_BYTES + size + 2)) * blocks
+    counted = (
+        BLOCK_OVERHEAD_BYTES + 2 * transactions * (ITEM_OVERHEAD_BYTES + size + 2)
+    ) * blocks
     recent = RecentBlocks(counted)
     tracemalloc.start()
     before, _ = tracemalloc.get_traced_memory()

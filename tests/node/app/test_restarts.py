@@ -15,12 +15,12 @@ from chandlery.common.ports import free_ports
 from chandlery.node.app import restarts
 from chandlery.node.app.diagnosis import diagnose
 from chandlery.node.app.restarts import (
-    PROOF_POLLS,
-    SETTLING_POLLS,
+    MAX_UNPROVEN_POLLS,
+    STABLE_CONNECTION_POLLS,
     LostLogRecovery,
     certificate_days_left,
-    certificate_hindrance,
-    until_certificate_usable,
+    certificate_problem,
+    wait_for_certificate,
 )
 from chandlery.node.config import PublicConfig
 from chandlery.node.driver.ports import PeerInfo
@@ -55,24 +55,24 @@ def status(height: int, *others: int, is_syncing: bool = False) -> Seen:
 def settled(*others: int) -> LostLogRecovery:
     """Return a recovery that has polled its peers often enough to decide."""
     returning = LostLogRecovery(OWN)
-    for _ in range(SETTLING_POLLS):
+    for _ in range(STABLE_CONNECTION_POLLS):
         assert returning.safe_height(status(0, *others, is_syncing=True)) is None
     return returning
 
 
-def test_it_signs_once_the_others_have_made_two_blocks_without_it() -> None:
+def test_validator_without_log_signs_after_peers_make_two_blocks() -> None:
     returning = settled(10, 12, 11)
     for height in (0, 10, 12, 13):
         assert returning.safe_height(status(height, 12, 13, 13)) is None
     assert returning.safe_height(status(14, 14, 14, 14)) == 15
 
 
-def test_it_does_not_sign_while_it_catches_up() -> None:
+def test_validator_without_log_does_not_sign_while_syncing() -> None:
     returning = settled(10, 10, 10)
     assert returning.safe_height(status(12, 99, 99, 99, is_syncing=True)) is None
 
 
-def test_a_false_height_is_forgotten_when_its_peer_reports_a_lower_one() -> None:
+def test_false_peer_height_is_dropped_when_peer_reports_a_lower_one() -> None:
     returning = settled(10, 10, 10**12)
     assert returning.safe_height(status(12, 12, 12, 12)) is None
     assert returning.safe_height(status(14, 14, 14, 14)) == 15
@@ -80,23 +80,23 @@ def test_a_false_height_is_forgotten_when_its_peer_reports_a_lower_one() -> None
 
 def test_a_lasting_false_height_delays_signing_only_for_a_limited_time() -> None:
     returning, seen = settled(10, 10, 10**12), status(12, 12, 12, 10**12)
-    found = [returning.safe_height(seen) for _ in range(PROOF_POLLS + 1)]
-    assert found == [None] * PROOF_POLLS + [13]
+    found = [returning.safe_height(seen) for _ in range(MAX_UNPROVEN_POLLS + 1)]
+    assert found == [None] * MAX_UNPROVEN_POLLS + [13]
 
 
-def test_one_low_height_does_not_permit_signing_early() -> None:
+def test_low_height_from_one_peer_does_not_allow_early_signing() -> None:
     returning = settled(50, 50, 0)
-    for _ in range(3 * PROOF_POLLS):
+    for _ in range(3 * MAX_UNPROVEN_POLLS):
         assert returning.safe_height(status(20, 50, 50, 0)) is None
 
 
-def test_too_few_others_tell_nothing() -> None:
+def test_validator_without_log_does_not_sign_with_too_few_peers() -> None:
     returning = LostLogRecovery(OWN)
     for height in range(100):
         assert returning.safe_height(status(height, height)) is None
 
 
-def test_where_nobody_makes_a_block_without_it_the_moment_never_comes() -> None:
+def test_validator_without_log_never_signs_while_chain_is_stalled() -> None:
     returning = settled(10, 10)
     for _ in range(1_000):
         assert returning.safe_height(status(10, 10, 10)) is None
@@ -105,29 +105,29 @@ def test_where_nobody_makes_a_block_without_it_the_moment_never_comes() -> None:
 PUBLIC = PublicConfig(port=443, certificate="tls/cert.pem", key="tls/key.pem")
 
 
-async def test_a_certificate_that_cannot_be_read_is_named_and_waited_for(
+async def test_unreadable_certificate_is_reported_until_it_is_created(
     tmp_path: Path,
 ) -> None:
-    assert "cannot be used: No such file" in certificate_hindrance(tmp_path, PUBLIC)
+    assert "cannot be used: No such file" in certificate_problem(tmp_path, PUBLIC)
     assert certificate_days_left(tmp_path, PUBLIC) is None
     create_certificate(tmp_path / "tls")
-    await until_certificate_usable(tmp_path, PUBLIC)
-    assert certificate_hindrance(tmp_path, PUBLIC) == ""
+    await wait_for_certificate(tmp_path, PUBLIC)
+    assert certificate_problem(tmp_path, PUBLIC) == ""
     assert (certificate_days_left(tmp_path, PUBLIC) or 0) > 30
 
 
-async def test_a_public_port_of_another_program_is_named_and_waited_for(
+async def test_public_port_in_use_is_reported_and_retried_until_free(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(restarts, "CERTIFICATE_LOOK_S", 0)
+    monkeypatch.setattr(restarts, "CERTIFICATE_POLL_S", 0)
     with socket.create_server(("127.0.0.1", free_ports(1)[0])) as other:
         public = PublicConfig(host="127.0.0.1", port=other.getsockname()[1])
-        assert f"listens on port {public.port}" in restarts.port_hindrance(public)
-        waiting = asyncio.create_task(restarts.until_port_usable(public))
+        assert f"listens on port {public.port}" in restarts.port_problem(public)
+        waiting = asyncio.create_task(restarts.wait_for_port(public))
         await asyncio.sleep(0)
         assert not waiting.done()
     await waiting
-    assert restarts.port_hindrance(public) == ""
+    assert restarts.port_problem(public) == ""
 
 
 STOPPED_DURING_A_RESTART = """
@@ -143,7 +143,7 @@ async def free_the_port_and_stop(public):
     other.close()
     os.kill(os.getpid(), signal.SIGTERM)
 
-main.until_port_usable = free_the_port_and_stop
+main.wait_for_port = free_the_port_and_stop
 public = PublicConfig(host="127.0.0.1", port=other.getsockname()[1])
 sys.exit(main.run_node(replace(load_config(Path(sys.argv[1])), public=public)))
 """
@@ -160,17 +160,17 @@ def test_sigterm_cancels_a_restart(tmp_path: Path) -> None:
     assert mentions(output, "restarting the node", "stopped at height")
 
 
-def test_without_a_public_port_there_is_nothing_to_tell(tmp_path: Path) -> None:
-    assert certificate_hindrance(tmp_path, PublicConfig()) == ""
+def test_no_certificate_warning_without_a_public_port(tmp_path: Path) -> None:
+    assert certificate_problem(tmp_path, PublicConfig()) == ""
     assert certificate_days_left(tmp_path, PublicConfig()) is None
 
 
-def test_a_public_port_that_is_closed_is_told_with_the_reason() -> None:
+def test_closed_public_port_is_diagnosed_with_its_reason() -> None:
     (told,) = diagnose({**well(), "why_not_public": "key.pem cannot be used: gone"})
     assert mentions(told, "public port", "closed", "key.pem cannot be used: gone")
 
 
-def test_its_end_is_told_days_before_and_afterwards() -> None:
+def test_certificate_expiry_is_reported_before_and_after_the_date() -> None:
     assert diagnose({**well(), "certificate_days_left": 60.0}) == []
     (soon,) = diagnose({**well(), "certificate_days_left": 9.2})
     assert mentions(soon, "9 days", "renew")

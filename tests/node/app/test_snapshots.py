@@ -22,7 +22,7 @@ from chandlery.node.cli.main import main
 from chandlery.node.config import load_config
 from chandlery.node.execution.chunks import decode_accounts, encode_accounts
 from chandlery.node.storage import snapshot_file
-from chandlery.node.storage.directory import StateDirectory, is_returning
+from chandlery.node.storage.directory import StateDirectory, has_lost_log_marker
 from chandlery.node.storage.keystore import node_address
 from chandlery.node.storage.snapshot_file import (
     SnapshotReader,
@@ -94,14 +94,14 @@ async def test_a_restored_node_has_the_state_and_the_receipts(tmp_path, snapshot
     directory = new_node(tmp_path / "node", **{"executor.kind": kind})
     assert run("restore", directory, snapshot) == 0
     assert head_and_signing(directory) == (HEIGHT, False)
-    assert is_returning(directory)
+    assert has_lost_log_marker(directory)
     async with opened(directory) as node:
         assert node.chain.view(node.chain.head.digest).slot(LOGGER, 0) == HEIGHT
         [log] = await rpc(node, "eth_getLogs", logs_filter(10))
         assert await rpc(node, "eth_getTransactionReceipt", log["transactionHash"])
 
 
-async def test_a_running_node_gives_the_same_file_as_a_stopped_one(folder, snapshot):
+async def test_snapshot_of_running_node_equals_that_of_stopped_node(folder, snapshot):
     path = folder.with_name("running.snapshot")
     async with opened(folder) as node:
         url = f"http://127.0.0.1:{node.rpc.port}"
@@ -110,7 +110,7 @@ async def test_a_running_node_gives_the_same_file_as_a_stopped_one(folder, snaps
     assert chain_in(path) == chain_in(snapshot)
 
 
-async def test_a_short_snapshot_is_verified_through_the_validator_changes(
+async def test_partial_snapshot_is_verified_across_validator_set_changes(
     folder, tmp_path
 ):
     short, again, joined = (tmp_path / name for name in ("short", "again", "joined"))
@@ -121,8 +121,8 @@ async def test_a_short_snapshot_is_verified_through_the_validator_changes(
     assert head_and_signing(joined) == (HEIGHT, True)
     async with opened(joined, **{"rpc.port": 0, "metrics.port": 0}) as node:
         assert node.chain.oldest == HEIGHT - 256
-        assert node.driver.store.at(CHANGE_HEIGHT)
-        assert not node.driver.store.at(CHANGE_HEIGHT + 1)
+        assert node.driver.store.block_at(CHANGE_HEIGHT)
+        assert not node.driver.store.block_at(CHANGE_HEIGHT + 1)
     assert run("snapshot", joined, again) == 0
     assert chain_in(again) == chain_in(short)
 
@@ -191,7 +191,7 @@ def test_a_bad_snapshot_is_refused_and_changes_nothing(
         assert contents(tmp_path) == before
 
 
-def test_a_failed_snapshot_keeps_the_former_file_and_no_other_file_is_replaced(
+def test_snapshot_keeps_old_file_on_failure_and_overwrites_no_other(
     folder, snapshot, tmp_path
 ):
     def interrupt(_: str) -> None:
@@ -229,7 +229,7 @@ def restore_until_killed(directory: Path, snapshot: Path, renames: int) -> bool:
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_kill_during_a_restore_leaves_the_old_node_or_the_new_one(tmp_path, snapshot):
+def test_killed_restore_leaves_either_old_or_new_data(tmp_path, snapshot):
     old = write_history(tmp_path / "old", 5).directory
     outcomes = []
     for renames in range(20):
@@ -246,7 +246,9 @@ def test_a_kill_during_a_restore_leaves_the_old_node_or_the_new_one(tmp_path, sn
 
 def test_a_snapshot_in_format_1_is_restored(tmp_path, snapshot, monkeypatch):
     def without_files(kind, content):
-        return frame(kind, content[:3] if kind == snapshot_file.MANIFEST else content)
+        return frame(
+            kind, content[:3] if kind == snapshot_file.MANIFEST_FRAME else content
+        )
 
     frame = snapshot_file._frame
     with monkeypatch.context() as patch, snapshot.open("rb") as file:
@@ -258,7 +260,7 @@ def test_a_snapshot_in_format_1_is_restored(tmp_path, snapshot, monkeypatch):
     assert head_and_signing(tmp_path / "node") == (HEIGHT, False)
 
 
-def test_a_dry_run_leaves_an_old_layout_as_it_is(folder, snapshot):
+def test_restore_dry_run_does_not_migrate_the_directory(folder, snapshot):
     (folder / "VERSION").write_text("1\n")
     assert run("restore", folder, snapshot, "--dry-run") == 0
     assert (folder / "VERSION").read_text() == "1\n"
@@ -273,9 +275,7 @@ async def test_blocks_newer_than_the_snapshot_are_kept(folder, tmp_path):
 
 
 @pytest.mark.parametrize("is_copied", [False, True])
-def test_signatures_from_before_a_restore_still_bind_the_validator(
-    folder, snapshot, is_copied
-):
+def test_safety_log_records_survive_a_restore(folder, snapshot, is_copied):
     signed = record(HEIGHT + 1, 0, MessageCode.PREPARE, bytes(32))
     store, safety = stores(folder)
     with store, safety as log:
@@ -288,7 +288,7 @@ def test_signatures_from_before_a_restore_still_bind_the_validator(
         assert log.load().records == (signed,)
 
 
-def test_a_needed_validator_is_not_recovered_below_what_it_signed(
+def test_recover_rejects_height_below_what_a_needed_validator_signed(
     folder, snapshot, capsys
 ):
     store, safety = stores(folder)
@@ -325,7 +325,7 @@ def heights(directory: Path) -> set[int]:
     return {height for (height,) in sql(directory, "SELECT height FROM blocks")}
 
 
-async def test_an_archive_keeps_old_blocks_and_states_after_a_short_snapshot(
+async def test_archive_keeps_old_history_when_restoring_a_partial_snapshot(
     folder, short
 ):
     assert run("restore", folder, short) == 0
@@ -338,7 +338,9 @@ async def test_an_archive_keeps_old_blocks_and_states_after_a_short_snapshot(
         )
 
 
-async def test_blocks_below_a_gap_are_kept_and_backed_up(tmp_path, short, snapshot):
+async def test_blocks_before_a_history_gap_are_kept_and_backed_up(
+    tmp_path, short, snapshot
+):
     old = write_history(tmp_path / "old", 12)
     assert run("restore", old.directory, short) == 0
     expected = {*range(1, 13), CHANGE_HEIGHT, *range(HEIGHT - 256, HEIGHT + 1)}
@@ -354,7 +356,7 @@ async def test_blocks_below_a_gap_are_kept_and_backed_up(tmp_path, short, snapsh
         assert node.driver.store.oldest == 1
 
 
-async def test_a_pruned_node_goes_back_to_an_old_snapshot_only_on_request(
+async def test_restoring_old_snapshot_over_pruned_node_needs_discard_flag(
     tmp_path, short, early, capsys
 ):
     directory = new_node(tmp_path / "node")
@@ -395,7 +397,7 @@ def test_a_damaged_block_is_reported_and_later_blocks_are_kept(
 
 @pytest.mark.parametrize("name", ["blocks", "state"])
 @pytest.mark.parametrize("intact", [0, 0.5])
-async def test_overwritten_files_are_replaced(folder, snapshot, name, intact):
+async def test_restore_replaces_corrupted_files(folder, snapshot, name, intact):
     for path, data in contents(folder / name).items():
         if data:
             path.write_bytes(data[: int(len(data) * intact)].ljust(len(data), b"x"))
@@ -404,7 +406,7 @@ async def test_overwritten_files_are_replaced(folder, snapshot, name, intact):
         assert node.chain.view(node.chain.head.digest).slot(LOGGER, 0) == HEIGHT
 
 
-def test_a_prepared_block_is_kept_and_its_loss_is_refused_by_recover(folder, snapshot):
+def test_restore_keeps_prepared_block_and_recover_fails_without_it(folder, snapshot):
     commit = prepared_record(HEIGHT + 1, 0)
     assert commit.prepared
     store, safety = stores(folder)
@@ -419,7 +421,7 @@ def test_a_prepared_block_is_kept_and_its_loss_is_refused_by_recover(folder, sna
     assert run(*recover) == 3
 
 
-def test_linked_folders_stay_on_their_disk(tmp_path, early, capsys):
+def test_restore_keeps_symlinked_directories_on_their_disk(tmp_path, early, capsys):
     directory, disk = new_node(tmp_path / "node"), tmp_path / "disk"
     (disk / "lost+found").mkdir(parents=True)
     for name in ("blocks", "state"):

@@ -7,85 +7,85 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.app.diagnosis import StartWatch
-from chandlery.node.app.watches import DiskSpace, StallWatch, TroubleWatch
+from chandlery.node.app.diagnosis import CountdownMonitor
+from chandlery.node.app.watches import DiskSpaceMonitor, ProblemMonitor, StallMonitor
 from tests.common.wording import figures_in, mentions
 from tests.node.app.statuses import early, follower, standing, well
 
 GONE = {"signs": False, "connected": False}
 
 
-def test_a_stall_is_told_with_its_reason_and_so_is_its_end() -> None:
-    watch = StallWatch()
-    assert watch.sentence(standing(4)) is None
-    said = watch.sentence(standing(20, rows={"0xcc": GONE, "0xdd": GONE}))
+def test_stall_is_logged_with_its_cause_and_again_when_it_ends() -> None:
+    watch = StallMonitor()
+    assert watch.next_message(standing(4)) is None
+    said = watch.next_message(standing(20, rows={"0xcc": GONE, "0xdd": GONE}))
     assert said is not None
     assert mentions(said, "20 s", "no quorum", "2 of 4", "0xcc")
-    assert mentions(watch.sentence(standing(1)), "again", "20 s")
-    assert watch.sentence(standing(1)) is None
+    assert mentions(watch.next_message(standing(1)), "again", "20 s")
+    assert watch.next_message(standing(1)) is None
 
 
-def test_a_long_stall_is_told_ever_more_seldom() -> None:
-    watch, status = StallWatch(), standing(20)
+def test_long_stall_is_logged_at_growing_intervals() -> None:
+    watch, status = StallMonitor(), standing(20)
     told = []
     for age_s in range(20, 24 * 3_600, 5):
         status["head"]["age_s"] = age_s
-        told += [age_s] if watch.sentence(status) else []
+        told += [age_s] if watch.next_message(status) else []
     assert told[:4] == [20, 80, 160, 320]
     assert 24 <= len(told) <= 36
 
 
-def test_a_stall_without_anybody_missing_names_the_round() -> None:
-    said = StallWatch().sentence(standing(30, round_=3))
+def test_stall_without_missing_validators_logs_the_round() -> None:
+    said = StallMonitor().next_message(standing(30, round_=3))
     assert mentions(said, "no block", "30 s", "round 3")
 
 
-def test_a_fault_that_lasts_is_told_ever_more_seldom_and_so_is_its_end() -> None:
-    watch, missing = TroubleWatch(), well(rows={"0xbb": GONE})
-    told = [look for look in range(1, 40) if watch.sentences(missing)]
+def test_lasting_fault_is_logged_at_growing_intervals_and_when_it_ends() -> None:
+    watch, missing = ProblemMonitor(), well(rows={"0xbb": GONE})
+    told = [look for look in range(1, 40) if watch.next_messages(missing)]
     assert told == [2, 4, 8, 16, 32]
-    [ended] = watch.sentences(well())
+    [ended] = watch.next_messages(well())
     assert mentions(ended, "no longer", "0xbb")
-    assert watch.sentences(well()) == []
+    assert watch.next_messages(well()) == []
 
 
-def test_what_lasts_for_one_look_is_not_worth_a_line() -> None:
-    watch = TroubleWatch()
+def test_fault_seen_in_only_one_check_is_not_logged() -> None:
+    watch = ProblemMonitor()
     for _ in range(3):
-        assert watch.sentences(well(rows={"0xbb": GONE})) == []
-        assert watch.sentences(well()) == []
+        assert watch.next_messages(well(rows={"0xbb": GONE})) == []
+        assert watch.next_messages(well()) == []
 
 
-def test_a_removal_is_told_once() -> None:
-    watch = TroubleWatch()
-    looks = [watch.sentences(follower(role="removed")) for _ in range(9)]
+def test_removal_from_validator_set_is_logged_once() -> None:
+    watch = ProblemMonitor()
+    looks = [watch.next_messages(follower(role="removed")) for _ in range(9)]
     [sentence] = [sentence for look in looks for sentence in look]
     assert mentions(sentence, "removed")
 
 
-def test_a_stall_is_left_to_the_other_watch() -> None:
-    watch = TroubleWatch()
-    assert not any(watch.sentences(standing(rows={"0xbb": GONE})) for _ in range(5))
+def test_fault_watcher_does_not_report_stalls() -> None:
+    watch = ProblemMonitor()
+    assert not any(watch.next_messages(standing(rows={"0xbb": GONE})) for _ in range(5))
 
 
-def test_the_log_counts_down_to_the_genesis_time_ever_more_often() -> None:
-    watch, told = StartWatch(), list[str]()
+def test_countdown_to_genesis_time_is_logged_at_shrinking_intervals() -> None:
+    watch, told = CountdownMonitor(), list[str]()
     status = early()
     for left_s in range(40 * 86_400, -20, -5):
         status["starts_in_s"] = max(0, left_s) or None
-        told += filter(None, [watch.sentence(status)])
+        told += filter(None, [watch.next_message(status)])
     assert mentions(told[0], "40 days", "2027-01-31 18:00:00 UTC")
     assert mentions(told[-1], "genesis time")
     assert figures_in(told[-1]) == []
     assert 15 <= len(told) <= 25
-    assert watch.sentence(well()) is None
+    assert watch.next_message(well()) is None
 
 
-def test_nothing_else_is_told_of_founders_that_wait_for_the_genesis_time() -> None:
-    watch, stalls = TroubleWatch(), StallWatch()
+def test_no_fault_or_stall_is_logged_before_genesis_time() -> None:
+    watch, stalls = ProblemMonitor(), StallMonitor()
     for _ in range(5):
-        assert watch.sentences(early()) == []
-        assert stalls.sentence(early()) is None
+        assert watch.next_messages(early()) == []
+        assert stalls.next_message(early()) is None
 
 
 GB = 10**9
@@ -100,32 +100,32 @@ class Disk:
         return self.total, self.total - self.free, self.free
 
 
-def test_a_disk_that_fills_up_is_told_at_each_half_of_what_was_left() -> None:
+def test_low_disk_warning_repeats_each_time_free_space_halves() -> None:
     disk = Disk(500 * GB, 6 * GB)
-    space = DiskSpace(Path("node1"), disk.usage)
-    assert space.sentence() is None
+    space = DiskSpaceMonitor(Path("node1"), disk.usage)
+    assert space.next_message() is None
     told = []
     for left in range(6 * GB, 0, -GB // 100):
         disk.free = left
-        if sentence := space.sentence():
+        if sentence := space.next_message():
             told.append(sentence)
     assert mentions(told[0], "5.4 GB", "node1", "make room")
     assert 8 <= len(told) <= 11
     disk.free = 100 * GB
-    assert mentions(space.sentence(), "again", "100.0 GB")
-    assert space.sentence() is None
+    assert mentions(space.next_message(), "again", "100.0 GB")
+    assert space.next_message() is None
 
 
-def test_a_full_disk_is_told_once() -> None:
+def test_full_disk_is_logged_once() -> None:
     disk = Disk(500 * GB, 0)
-    space = DiskSpace(Path("node1"), disk.usage)
-    told = [space.sentence() for _ in range(5)]
+    space = DiskSpaceMonitor(Path("node1"), disk.usage)
+    told = [space.next_message() for _ in range(5)]
     assert [bool(sentence) for sentence in told] == [True, False, False, False, False]
 
 
-def test_a_small_disk_is_low_at_a_tenth() -> None:
+def test_small_disk_is_low_below_ten_percent_free() -> None:
     disk = Disk(20 * GB, 3 * GB)
-    space = DiskSpace(Path("node1"), disk.usage)
+    space = DiskSpaceMonitor(Path("node1"), disk.usage)
     assert space.status() == {
         "free_bytes": 3 * GB,
         "total_bytes": 20 * GB,
@@ -133,12 +133,12 @@ def test_a_small_disk_is_low_at_a_tenth() -> None:
         "days_left": None,
     }
     disk.free = GB
-    assert space.sentence() is not None
+    assert space.next_message() is not None
 
 
-def test_the_days_left_follow_from_the_last_days_pace() -> None:
+def test_days_until_disk_full_are_estimated_from_the_last_day() -> None:
     disk, now_s = Disk(500 * GB, 100 * GB), 0.0
-    space = DiskSpace(Path("node1"), disk.usage, lambda: now_s)
+    space = DiskSpaceMonitor(Path("node1"), disk.usage, lambda: now_s)
     told = []
     for _ in range(30):
         found = space.status()
@@ -156,21 +156,21 @@ def test_the_days_left_follow_from_the_last_days_pace() -> None:
     assert found["days_left"] is None
 
 
-def test_a_system_that_does_not_say_is_no_trouble(tmp_path: Path) -> None:
-    space = DiskSpace(tmp_path / "gone")
-    assert (space.status(), space.sentence()) == (None, None)
+def test_unavailable_disk_usage_gives_no_status_or_warning(tmp_path: Path) -> None:
+    space = DiskSpaceMonitor(tmp_path / "gone")
+    assert (space.status(), space.next_message()) == (None, None)
 
 
 def all_clears(*statuses: dict[str, Any]) -> list[str]:
     """Show each status to a new watch a few times; return its all-clear lines."""
-    watch = TroubleWatch()
+    watch = ProblemMonitor()
     lines = [
-        s for status in statuses for _ in range(3) for s in watch.sentences(status)
+        s for status in statuses for _ in range(3) for s in watch.next_messages(status)
     ]
     return [line for line in lines if line.startswith("no longer")]
 
 
-def test_each_missing_validator_is_cleared_only_when_it_signs_again() -> None:
+def test_missing_validator_warning_clears_only_when_it_signs_again() -> None:
     one, two = well(rows={"0xbb": GONE}), well(rows={"0xbb": GONE, "0xcc": GONE})
     assert all_clears(one, two) == []
     assert all_clears(one, well(rows={"0xbb": {"signed_height": 3}})) == []
@@ -204,7 +204,7 @@ def test_a_fault_is_cleared_when_it_ends_after_getting_worse() -> None:
 
 
 def test_old_blocks_from_sync_do_not_end_a_stall() -> None:
-    watch = StallWatch()
-    assert watch.sentence(standing(20))
-    assert watch.sentence(well(ready=False)) is None
-    assert mentions(watch.sentence(well(ready=True)), "again")
+    watch = StallMonitor()
+    assert watch.next_message(standing(20))
+    assert watch.next_message(well(ready=False)) is None
+    assert mentions(watch.next_message(well(ready=True)), "again")

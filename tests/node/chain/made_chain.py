@@ -13,11 +13,11 @@ from chandlery.node.chain.block import (
     Header,
     Log,
     Receipt,
+    derive_prev_randao,
     encode_receipt,
-    prev_randao_of,
 )
 from chandlery.node.chain.genesis import ConsensusConfig, make_genesis
-from chandlery.node.chain.proofs import MOVED, PLACED
+from chandlery.node.chain.proofs import ORDER_MOVED_SIGNATURE, ORDER_PLACED_SIGNATURE
 from chandlery.node.chain.validators import (
     CommitCertificate,
     MessageCode,
@@ -43,7 +43,7 @@ RECORD = "0x5ed3e1c2057f9051bf0f8b0f8e5c8e2f7994fae09480279ae3eb55f06035fd0c"
 def placed_log(order_id: int, quantity: int = 2) -> Log:
     words = (1, 2, 3, quantity, quantity * 10**16, 1, 1_900_000_000)
     topics = (
-        keccak256(PLACED.encode()),
+        keccak256(ORDER_PLACED_SIGNATURE.encode()),
         Hash32(order_id.to_bytes(32, "big")),
         Hash32(bytes(12) + BUYER),
         Hash32(b"\x77" * 32),
@@ -53,7 +53,7 @@ def placed_log(order_id: int, quantity: int = 2) -> Log:
 
 def moved_log(order_id: int, status: int) -> Log:
     topics = (
-        keccak256(MOVED.encode()),
+        keccak256(ORDER_MOVED_SIGNATURE.encode()),
         Hash32(order_id.to_bytes(32, "big")),
         Hash32(status.to_bytes(32, "big")),
         Hash32(bytes(12) + BUYER),
@@ -89,7 +89,7 @@ class MadeChain:
         signers = self._keys
         if next_keys is not None:
             self._keys = list(next_keys)
-        after = ValidatorSet.of([key.address for key in self._keys])
+        after = ValidatorSet.from_addresses([key.address for key in self._keys])
         parent = self._headers[-1]
         header = replace(
             parent,
@@ -98,7 +98,7 @@ class MadeChain:
             timestamp=parent.timestamp + 1,
             receipts_root=list_root(receipts),
             extra_data=after.digest,
-            prev_randao=prev_randao_of(parent.digest, parent.number + 1),
+            prev_randao=derive_prev_randao(parent.digest, parent.number + 1),
         )
         self._headers.append(header)
         self._sets.append(after)
@@ -109,7 +109,7 @@ class MadeChain:
     def go_on_with(self, left: Sequence[PrivateKey]) -> None:
         """Sign later blocks with these keys, whichever set the newest header names."""
         self._keys = list(left)
-        self._sets[-1] = ValidatorSet.of([key.address for key in left])
+        self._sets[-1] = ValidatorSet.from_addresses([key.address for key in left])
 
     def certify(
         self, header: Header, signers: Sequence[PrivateKey]
@@ -138,7 +138,7 @@ class MadeChain:
     def receipts(self, number: int) -> tuple[bytes, ...]:
         return self._receipts[number]
 
-    async def block_with(
+    async def block_containing(
         self, transaction_hash: Hash32
     ) -> tuple[BlockAndReceipts, int]:
         number, position = self.locate(transaction_hash)

@@ -34,14 +34,18 @@ BLOCK = block_of(LEGACY, LEGACY, TYPED)
     ],
     ids=["empty item", "joined", "reordered", "none"],
 )
-def test_other_transactions_are_refused(raws: tuple[bytes, ...]) -> None:
+def test_transactions_that_do_not_match_the_header_are_rejected(
+    raws: tuple[bytes, ...],
+) -> None:
     validate_body(BLOCK)
     with pytest.raises(BodyMismatch):
         validate_body(Block(BLOCK.header, raws))
 
 
 @pytest.mark.parametrize("receipts", [(*RECEIPTS, b""), RECEIPTS[::-1], ()])
-def test_other_receipts_are_refused(receipts: tuple[bytes, ...]) -> None:
+def test_receipts_that_do_not_match_the_header_are_rejected(
+    receipts: tuple[bytes, ...],
+) -> None:
     validate_body(BLOCK, BLOCK.encode(), RECEIPTS)
     with pytest.raises(BodyMismatch, match="receipt"):
         validate_body(BLOCK, BLOCK.encode(), receipts)
@@ -56,7 +60,7 @@ def test_a_legacy_transaction_that_is_wrapped_in_a_string_is_refused() -> None:
 
 
 @pytest.mark.parametrize("raw", [LEGACY + LEGACY, LEGACY[:-1]])
-def test_a_body_that_does_not_survive_encoding_is_refused(raw: bytes) -> None:
+def test_non_canonical_transaction_encoding_is_rejected(raw: bytes) -> None:
     with pytest.raises(BodyMismatch, match="canonically"):
         validate_body(block_of(raw))
 

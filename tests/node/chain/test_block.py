@@ -16,9 +16,9 @@ from chandlery.common.ethereum.rlp import RlpError
 from chandlery.node.chain.block import (
     EMPTY_LIST,
     EMPTY_REQUESTS_HASH,
+    HEADER_FIELD_NAMES,
     LOWEST_BASE_FEE,
     MAX_HEADER_BYTES,
-    NAMES,
     Block,
     Header,
     HeaderInvalid,
@@ -27,9 +27,9 @@ from chandlery.node.chain.block import (
     Receipt,
     cumulative_gas,
     decode_receipt,
+    derive_prev_randao,
     encode_receipt,
     log_count,
-    prev_randao_of,
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_ADDRESS, Address, Hash32
@@ -40,12 +40,12 @@ TYPED = b"\x02" + LEGACY
 BLOCK = Block(GENESIS, (LEGACY, TYPED))
 
 
-def test_a_block_is_read_back() -> None:
+def test_block_encoding_round_trips() -> None:
     for block in (BLOCK, Block(GENESIS, ())):
         assert Block.decode(block.encode()) == block
 
 
-def test_its_encoding_is_that_of_ethereum() -> None:
+def test_block_encoding_matches_ethereum_format() -> None:
     """Legacy transactions are lists, typed ones byte strings."""
     header, transactions, ommers, withdrawals = pyrlp.decode(BLOCK.encode())
     assert pyrlp.encode(header) == GENESIS.encoded
@@ -53,12 +53,12 @@ def test_its_encoding_is_that_of_ethereum() -> None:
     assert (ommers, withdrawals) == ([], [])
 
 
-def test_hashes_are_of_the_raw_transactions() -> None:
+def test_transaction_hashes_are_keccak_of_raw_bytes() -> None:
     assert BLOCK.transaction_hashes() == [keccak256(LEGACY), keccak256(TYPED)]
     assert BLOCK.digest == GENESIS.digest
 
 
-def test_blocks_of_another_shape_are_refused() -> None:
+def test_block_with_malformed_rlp_structure_is_rejected() -> None:
     header, transactions, *_ = rlp.split_list(BLOCK.encode())
     ommer = rlp.encode_list([GENESIS.encoded])
     for parts in (
@@ -95,14 +95,14 @@ RECEIPTS = st.builds(
 
 
 @given(RECEIPTS)
-def test_gas_and_number_of_logs_are_those_of_the_whole(receipt: Receipt) -> None:
+def test_partial_receipt_readers_agree_with_full_decoding(receipt: Receipt) -> None:
     raw = encode_receipt(receipt)
     assert decode_receipt(raw) == receipt
     assert cumulative_gas(raw) == receipt.cumulative_gas
     assert log_count(raw) == len(receipt.logs)
 
 
-def test_what_is_no_receipt_is_refused() -> None:
+def test_malformed_receipt_is_rejected() -> None:
     for read in (decode_receipt, cumulative_gas, log_count):
         with pytest.raises(RlpError):
             read(b"\x02\xc0\x01")
@@ -119,13 +119,13 @@ HEADER = replace(
 )
 
 
-def test_a_header_is_read_back() -> None:
+def test_header_encoding_round_trips() -> None:
     found = Header.decode(HEADER.encoded)
     assert found == HEADER
     assert found.digest == keccak256(HEADER.encoded)
 
 
-def test_its_hash_is_that_of_another_implementation() -> None:
+def test_header_hash_matches_py_evm() -> None:
     other = PragueBlockHeader(
         parent_hash=HEADER.parent_hash,
         uncles_hash=HEADER.ommers_hash,
@@ -152,14 +152,14 @@ def test_its_hash_is_that_of_another_implementation() -> None:
     assert other.hash == HEADER.digest
 
 
-def test_every_field_is_in_the_hash() -> None:
-    for name in NAMES:
+def test_header_hash_covers_every_field() -> None:
+    for name in HEADER_FIELD_NAMES:
         value = getattr(HEADER, name)
         other = value + 1 if isinstance(value, int) else bytes(b ^ 1 for b in value)
         assert replace(HEADER, **{name: other}).digest != HEADER.digest
 
 
-def test_headers_of_another_shape_are_refused() -> None:
+def test_header_with_malformed_fields_is_rejected() -> None:
     fields = rlp.split_list(HEADER.encoded)
     long_extra = [*fields[:12], rlp.encode(bytes(33)), *fields[13:]]
     for broken in (
@@ -173,9 +173,11 @@ def test_headers_of_another_shape_are_refused() -> None:
             Header.decode(rlp.encode_list(broken))
 
 
-def test_the_longest_header_is_within_the_bound_and_nothing_longer_is_read() -> None:
+def test_largest_header_fits_size_limit_and_larger_input_is_rejected() -> None:
     most = 2**256 - 1
-    numbers = {n: most for n in NAMES if isinstance(getattr(HEADER, n), int)}
+    numbers = {
+        n: most for n in HEADER_FIELD_NAMES if isinstance(getattr(HEADER, n), int)
+    }
     longest = replace(HEADER, extra_data=b"\xff" * 32, **numbers)
     assert len(longest.encoded) <= MAX_HEADER_BYTES
     assert Header.decode(longest.encoded) == longest
@@ -183,28 +185,28 @@ def test_the_longest_header_is_within_the_bound_and_nothing_longer_is_read() -> 
         Header.decode(bytes(MAX_HEADER_BYTES + 1))
 
 
-def test_the_empty_requests_hash_is_that_of_nothing() -> None:
+def test_empty_requests_hash_is_sha256_of_empty_input() -> None:
     assert EMPTY_REQUESTS_HASH.hex().startswith("e3b0c44298fc1c14")
 
 
-def test_prev_randao_follows_from_parent_and_height() -> None:
-    assert prev_randao_of(PARENT.digest, 1) == HEADER.prev_randao
-    assert prev_randao_of(PARENT.digest, 2) != HEADER.prev_randao
+def test_prev_randao_is_derived_from_parent_hash_and_height() -> None:
+    assert derive_prev_randao(PARENT.digest, 1) == HEADER.prev_randao
+    assert derive_prev_randao(PARENT.digest, 2) != HEADER.prev_randao
 
 
 # --- rules ---
 
 
-def test_a_header_that_follows_is_valid() -> None:
+def test_valid_child_header_passes_validation() -> None:
     RULES.validate(HEADER, PARENT, now_s=HEADER.timestamp)
 
 
-def test_a_timestamp_may_equal_its_parents() -> None:
+def test_header_timestamp_may_equal_parent_timestamp() -> None:
     same = replace(HEADER, timestamp=PARENT.timestamp)
     RULES.validate(same, PARENT, now_s=HEADER.timestamp)
 
 
-def test_a_block_at_its_parents_time_is_valid_while_the_clock_is_behind_it() -> None:
+def test_parent_timestamp_is_valid_even_if_local_clock_is_behind() -> None:
     parent = HEADER
     same = make_header(parent, Address(b"\x0b" * 20))
     same = replace(
@@ -218,7 +220,7 @@ def test_a_block_at_its_parents_time_is_valid_while_the_clock_is_behind_it() -> 
         RULES.validate(later, parent, now_s=parent.timestamp - 3_600)
 
 
-def test_the_first_block_is_not_made_before_the_genesis_time() -> None:
+def test_first_block_is_rejected_before_genesis_time() -> None:
     first = replace(HEADER, timestamp=PARENT.timestamp)
     RULES.validate(first, PARENT, now_s=PARENT.timestamp)
     RULES.validate(first, PARENT, now_s=None)
@@ -248,12 +250,12 @@ BROKEN: dict[str, Callable[[], Header]] = {
 
 
 @pytest.mark.parametrize("rule", BROKEN)
-def test_each_broken_rule_is_named(rule: str) -> None:
+def test_header_validation_error_names_the_broken_rule(rule: str) -> None:
     with pytest.raises(HeaderInvalid, match=rule):
         RULES.validate(BROKEN[rule](), PARENT, now_s=HEADER.timestamp)
 
 
-def test_a_certified_header_is_not_held_to_the_local_clock() -> None:
+def test_committed_header_is_not_checked_against_local_clock() -> None:
     ahead = replace(HEADER, timestamp=HEADER.timestamp + 10**6)
     RULES.validate(ahead, PARENT, now_s=None)
 

@@ -12,8 +12,8 @@ from chandlery.node.chain.validators import (
     SigningDomain,
     ValidatorSet,
     commit_payload,
-    signer_of,
-    signers_of,
+    recover_signers,
+    signer_from_secret,
     validate_certificate,
 )
 from chandlery.node.primitives.keccak import keccak256
@@ -24,7 +24,7 @@ from tests.common.wording import mentions
 DOMAIN = SigningDomain(7_001, keccak256(b"genesis"))
 VERIFIER = Secp256k1Verifier()
 KEYS = [PrivateKey(bytes([n]) * 32) for n in range(1, 5)]
-SET = ValidatorSet.of([key.address for key in KEYS])
+SET = ValidatorSet.from_addresses([key.address for key in KEYS])
 DIGEST = keccak256(b"block")
 
 
@@ -45,17 +45,17 @@ def refusal(found: CommitCertificate) -> str:
     return str(caught.value)
 
 
-def test_a_quorum_of_seals_proves_the_block() -> None:
+def test_certificate_with_quorum_of_seals_is_valid() -> None:
     for count in (3, 4):
         validate_certificate(certificate(KEYS[:count]), SET, DOMAIN, VERIFIER)
 
 
-def test_the_signers_come_in_the_order_of_the_seals() -> None:
-    signers = signers_of(certificate(KEYS[::-1]), DOMAIN, VERIFIER)
+def test_signers_are_returned_in_seal_order() -> None:
+    signers = recover_signers(certificate(KEYS[::-1]), DOMAIN, VERIFIER)
     assert signers == [key.address for key in KEYS[::-1]]
 
 
-def test_what_proves_nothing_is_refused_with_its_reason() -> None:
+def test_invalid_certificate_is_rejected_with_a_reason() -> None:
     stranger = PrivateKey(b"\x09" * 32)
     assert mentions(refusal(certificate(KEYS[:2])), "2 seals", "quorum", "4 validators")
     assert mentions(refusal(certificate([])), "0 seals", "quorum", "4 validators")
@@ -66,7 +66,7 @@ def test_what_proves_nothing_is_refused_with_its_reason() -> None:
     assert "not a valid signature" in refusal(no_seal)
 
 
-def test_seals_bind_kind_chain_genesis_and_round() -> None:
+def test_seal_for_another_message_type_chain_or_round_is_rejected() -> None:
     """A PREPARE, or a COMMIT from another chain or round, is not a valid seal."""
     for wrong in (
         certificate(KEYS[:3], code=MessageCode.PREPARE),
@@ -77,7 +77,7 @@ def test_seals_bind_kind_chain_genesis_and_round() -> None:
         assert "not a validator" in refusal(wrong)
 
 
-def test_a_certificate_is_read_back() -> None:
+def test_commit_certificate_encoding_round_trips() -> None:
     found = certificate(KEYS)
     assert CommitCertificate.decode(found.encode()) == found
     for broken in (found.encode()[:-1], b"\xc0", found.encode() + b"\0"):
@@ -91,8 +91,8 @@ def test_the_number_of_seals_is_bounded() -> None:
         CommitCertificate.decode(CommitCertificate(9, 1, DIGEST, seals).encode())
 
 
-def test_the_signer_is_the_key_of_the_file() -> None:
-    signer = signer_of(b"\x01" * 32)
+def test_signer_is_derived_from_a_32_byte_secret() -> None:
+    signer = signer_from_secret(b"\x01" * 32)
     assert signer.address == KEYS[0].address
     with pytest.raises(ValueError, match="32 bytes"):
-        signer_of(b"short")
+        signer_from_secret(b"short")

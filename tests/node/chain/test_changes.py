@@ -11,15 +11,15 @@ from eth_abi import decode as abi_decode
 from chandlery.node.chain.changes import (
     CHANGES_CONTRACT,
     CODE_HASH,
-    DEPLOYER,
+    CREATE2_DEPLOYER,
     MAX_CHANGES,
-    NOTICE,
+    MIN_NOTICE_BLOCKS,
     SALT,
-    Change,
     ReleaseTooOld,
-    Schedule,
-    changes_in,
-    fork_in,
+    SettingsChange,
+    SettingsSchedule,
+    changes_from_storage,
+    fork_from_storage,
     read_changes,
 )
 from chandlery.node.chain.contract.build import SOURCES, compile_source
@@ -30,7 +30,7 @@ from chandlery.node.chain.contracts import (
     predeploys,
 )
 from chandlery.node.chain.genesis import ConsensusConfig
-from chandlery.node.chain.hardforks import ForkAt, Hardfork
+from chandlery.node.chain.hardforks import ForkActivation, Hardfork
 from chandlery.node.execution.executor import Call
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.primitives.keccak import keccak256
@@ -39,7 +39,7 @@ from tests.node.execution.signing import Draft, address_of
 
 MEMBERS = ("v1", "v2", "v3", "v4")
 CONSENSUS = ConsensusConfig()
-LATER = Change.of(CONSENSUS, 40)._replace(gas_limit=60_000_000)
+LATER = SettingsChange.from_consensus(CONSENSUS, 40)._replace(gas_limit=60_000_000)
 WANT = keccak256(b"want(uint256)")[:4]
 SOURCE = next(path for path in SOURCES if path.name == "Changes.vy")
 
@@ -48,12 +48,12 @@ STORED = json.loads(SOURCE.with_suffix(".json").read_text())
 
 
 @pytest.mark.long
-def test_the_artifact_is_what_the_source_compiles_to():
+def test_settings_contract_artifact_matches_compiled_source():
     compiled = compile_source(SOURCE.read_text())
     assert json.loads(json.dumps(compiled)) == STORED
 
 
-def test_the_artifact_is_of_this_source_and_its_schedule_where_the_node_reads_it():
+def test_artifact_source_hash_and_storage_layout_match_the_node():
     """Any change to the bytecode would change the contract's address."""
     source = hashlib.sha256(SOURCE.read_bytes()).hexdigest()
     assert STORED["source_sha256"] == source
@@ -62,11 +62,11 @@ def test_the_artifact_is_of_this_source_and_its_schedule_where_the_node_reads_it
     assert schedule["type"] == f"DynArray[uint256, {MAX_CHANGES}]"
 
 
-def test_the_contracts_address_follows_from_its_code():
-    made_of = b"\xff" + DEPLOYER + SALT + keccak256(changes_initcode())
+def test_settings_contract_address_is_its_create2_address():
+    made_of = b"\xff" + CREATE2_DEPLOYER + SALT + keccak256(changes_initcode())
     assert keccak256(made_of)[12:] == CHANGES_CONTRACT
     assert keccak256(changes_code()) == CODE_HASH
-    assert DEPLOYER in {contract.address for contract in predeploys()}
+    assert CREATE2_DEPLOYER in {contract.address for contract in predeploys()}
 
 
 class Votes:
@@ -77,12 +77,14 @@ class Votes:
         self.executor = PyEvmExecutor(directory, genesis)
         self.chain = LocalChain(self.executor, genesis)
         data = SALT + changes_initcode()
-        _, receipt = self.chain.send("new", Draft(DEPLOYER, data=data, gas=2_000_000))
+        _, receipt = self.chain.send(
+            "new", Draft(CREATE2_DEPLOYER, data=data, gas=2_000_000)
+        )
         assert receipt.succeeded
 
-    def want(self, word: str, change: Change | int) -> str:
+    def want(self, word: str, change: SettingsChange | int) -> str:
         """Vote in a new block. Return the revert reason, or "" on success."""
-        number = change if isinstance(change, int) else change.word
+        number = change if isinstance(change, int) else change.storage_word
         data = WANT + number.to_bytes(32, "big")
         draft = Draft(CHANGES_CONTRACT, data=data, gas=2_000_000)
         _, receipt = self.chain.send(word, draft)
@@ -104,7 +106,7 @@ class Votes:
             self.chain.add()
 
     @property
-    def changes(self) -> tuple[Change, ...]:
+    def changes(self) -> tuple[SettingsChange, ...]:
         return read_changes(self.chain.view())
 
 
@@ -115,7 +117,7 @@ def votes(tmp_path):
     votes.executor.close()
 
 
-def test_a_change_is_scheduled_when_a_quorum_wants_the_same(votes):
+def test_change_is_scheduled_when_a_quorum_votes_for_it(votes):
     assert votes.want("v1", LATER) == ""
     assert votes.want("v2", LATER._replace(gas_limit=50_000_000)) == ""
     assert votes.want("v3", LATER) == ""
@@ -126,7 +128,7 @@ def test_a_change_is_scheduled_when_a_quorum_wants_the_same(votes):
     assert votes.changes == (LATER,)
 
 
-def test_a_later_decision_replaces_or_withdraws_what_is_not_in_force(votes):
+def test_later_vote_replaces_or_withdraws_a_pending_change(votes):
     sooner = LATER._replace(gas_limit=20_000_000, height=35)
     for change in (LATER, sooner, 0, LATER):
         for word in MEMBERS[:3]:
@@ -139,7 +141,7 @@ def test_a_later_decision_replaces_or_withdraws_what_is_not_in_force(votes):
     assert votes.changes == (LATER, again), "what is in force stays"
 
 
-def test_only_validators_vote_and_only_while_they_are(votes):
+def test_only_votes_of_current_validators_count(votes):
     assert votes.want("new", LATER) == "only a validator votes"
     votes.want("v4", LATER)
     for word in MEMBERS[:3]:
@@ -161,7 +163,7 @@ def test_only_validators_vote_and_only_while_they_are(votes):
 @pytest.mark.parametrize(
     ("wrong", "reason"),
     [
-        ({"height": NOTICE + 1}, "too soon"),
+        ({"height": MIN_NOTICE_BLOCKS + 1}, "too soon"),
         ({"height": 0}, "too soon"),
         ({"gas_limit": 4_999_999}, "gas limit: at least 5000000"),
         ({"gas_limit": 10**12}, "gas limit: more than a round can execute"),
@@ -183,15 +185,15 @@ def test_only_validators_vote_and_only_while_they_are(votes):
         ({"fork": Hardfork.CANCUN}, "hard fork: prague or later"),
     ],
 )
-def test_settings_that_no_chain_can_run_with_are_refused(votes, wrong, reason):
+def test_vote_for_invalid_settings_is_rejected(votes, wrong, reason):
     assert votes.want("v1", LATER._replace(**wrong)) == reason
 
 
-def test_a_word_of_another_form_is_no_change(votes):
-    assert votes.want("v1", LATER.word | 1 << 240) == "no change"
+def test_vote_with_malformed_change_encoding_is_rejected(votes):
+    assert votes.want("v1", LATER.storage_word | 1 << 240) == "no change"
 
 
-def test_the_hard_fork_never_goes_back(votes):
+def test_hardfork_downgrade_is_rejected(votes):
     later = LATER._replace(fork=Hardfork.OSAKA, height=30)
     for word in MEMBERS[:3]:
         votes.want(word, later)
@@ -201,58 +203,67 @@ def test_the_hard_fork_never_goes_back(votes):
     assert votes.want("v3", back) == "hard fork: never back"
 
 
-def test_a_change_holds_from_its_height_until_the_next():
+def test_change_applies_from_its_height_until_the_next_change():
     third = LATER._replace(round_timeout_ms=4_000, gas_limit=5_000_000, height=90)
-    schedule = Schedule(CONSENSUS, (LATER, third))
-    assert schedule.at(39) == CONSENSUS
+    schedule = SettingsSchedule(CONSENSUS, (LATER, third))
+    assert schedule.settings_at(39) == CONSENSUS
     assert (
-        schedule.at(40) == replace(CONSENSUS, gas_limit=60_000_000) == schedule.at(89)
+        schedule.settings_at(40)
+        == replace(CONSENSUS, gas_limit=60_000_000)
+        == schedule.settings_at(89)
     )
-    now = schedule.at(90)
+    now = schedule.settings_at(90)
     assert (now.gas_limit, now.round_timeout_ms) == (5_000_000, 4_000)
     assert now.build_time_ms == 2 * CONSENSUS.build_time_ms, "its part of a round"
-    assert [schedule.after(height) for height in (39, 40, 90)] == [LATER, third, None]
+    assert [schedule.next_change_after(height) for height in (39, 40, 90)] == [
+        LATER,
+        third,
+        None,
+    ]
 
 
-def test_a_hard_fork_holds_from_its_height_on_and_is_known_before():
+def test_scheduled_hardfork_is_listed_early_and_applies_at_its_height():
     osaka = LATER._replace(fork=Hardfork.OSAKA, height=60)
     changes = (LATER, osaka, osaka._replace(gas_limit=5_000_000, height=90))
-    words = (len(changes), *(change.word for change in changes))
-    schedule = Schedule(CONSENSUS, changes)
+    words = (len(changes), *(change.storage_word for change in changes))
+    schedule = SettingsSchedule(CONSENSUS, changes)
     for height in (1, 39, 40, 59, 60, 89, 90, 1_000):
-        fork = schedule.at(height).rules.fork
+        fork = schedule.settings_at(height).rules.fork
         assert fork == (Hardfork.OSAKA if height >= 60 else Hardfork.PRAGUE)
         # Executors derive the same fork from one or two storage slots.
-        assert fork_in(words.__getitem__, height) in (fork, None)
-    assert fork_in(words.__getitem__, 39) is None
-    assert fork_in(words.__getitem__, 60) == Hardfork.OSAKA
-    assert schedule.forks == (ForkAt(0, "prague"), ForkAt(60, "osaka"))
-    assert Change.of(schedule.at(60), 70).fork == Hardfork.OSAKA
+        assert fork_from_storage(words.__getitem__, height) in (fork, None)
+    assert fork_from_storage(words.__getitem__, 39) is None
+    assert fork_from_storage(words.__getitem__, 60) == Hardfork.OSAKA
+    assert schedule.forks == (ForkActivation(0, "prague"), ForkActivation(60, "osaka"))
+    assert (
+        SettingsChange.from_consensus(schedule.settings_at(60), 70).fork
+        == Hardfork.OSAKA
+    )
 
 
-def test_a_fork_that_this_release_does_not_know_ends_the_node_at_its_height():
-    schedule = Schedule(CONSENSUS, (LATER._replace(fork=77),))
-    assert schedule.at(39) == CONSENSUS
+def test_unknown_hardfork_raises_release_too_old_at_its_height():
+    schedule = SettingsSchedule(CONSENSUS, (LATER._replace(fork=77),))
+    assert schedule.settings_at(39) == CONSENSUS
     with pytest.raises(ReleaseTooOld, match=r"block 40 .* fork 77"):
-        schedule.at(40)
+        schedule.settings_at(40)
 
 
-def test_a_change_has_one_word_and_one_document():
-    assert Change.decode(LATER.word) == LATER
-    assert Change.of_json(json.loads(json.dumps(LATER.to_json()))) == LATER
+def test_change_round_trips_through_storage_word_and_json():
+    assert SettingsChange.decode(LATER.storage_word) == LATER
+    assert SettingsChange.from_json(json.loads(json.dumps(LATER.to_json()))) == LATER
     strange = LATER._replace(fork=77)
-    assert Change.of_json(strange.to_json()) == strange
+    assert SettingsChange.from_json(strange.to_json()) == strange
     with pytest.raises(ValueError, match="40 bits"):
-        _ = LATER._replace(gas_limit=1 << 40).word
+        _ = LATER._replace(gas_limit=1 << 40).storage_word
 
 
-def test_other_code_at_the_address_is_not_believed():
+def test_changes_are_ignored_if_contract_code_differs():
     class Foreign:
         def code(self, _):
             return b"\x60"
 
         def slot(self, _, slot):
-            return LATER.word if slot else 1
+            return LATER.storage_word if slot else 1
 
     assert read_changes(Foreign()) == ()
-    assert changes_in(lambda slot: Foreign().slot(b"", slot)) == (LATER,)
+    assert changes_from_storage(lambda slot: Foreign().slot(b"", slot)) == (LATER,)

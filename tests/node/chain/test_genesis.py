@@ -16,21 +16,25 @@ from chandlery.node.chain.contracts import (
 from chandlery.node.chain.genesis import (
     INITIAL_BASE_FEE,
     ConsensusConfig,
-    ForkAt,
+    ForkActivation,
     Genesis,
     GenesisAccount,
     GenesisError,
+    compute_state_root,
     make_genesis,
     parse_genesis,
-    state_root_of,
 )
 from chandlery.node.chain.proofs import (
-    NotAccepted,
     ProofInvalid,
-    SetChange,
+    UntrustedContinuation,
+    ValidatorSetChange,
     verify_finality,
 )
-from chandlery.node.chain.validators import Continuation, ValidatorSet, successors
+from chandlery.node.chain.validators import (
+    Continuation,
+    ValidatorSet,
+    continuing_validators,
+)
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
@@ -63,23 +67,23 @@ def edited(change: Callable[[dict[str, Any]], object]) -> str:
     return json.dumps(data)
 
 
-def test_a_genesis_survives_its_file() -> None:
+def test_genesis_round_trips_through_json() -> None:
     again = parse_genesis(json.dumps(GENESIS.to_json()))
     assert again.digest == GENESIS.digest
     assert again == GENESIS
     assert again.to_json() == GENESIS.to_json()
 
 
-def test_what_came_later_changes_no_network_that_is_there() -> None:
+def test_newer_optional_setting_keeps_existing_genesis_hashes() -> None:
     assert "allow_unprotected_txs" not in GENESIS.to_json()["config"]["qbft"]
     first = "f8ec11469ac9f801156c13f20d0993fbafd80618e47890d45dae664b4bd529db"
-    assert keccak256(ConsensusConfig().canonical()).hex() == first
+    assert keccak256(ConsensusConfig().canonical_json()).hex() == first
     allowing = replace(GENESIS, consensus=ConsensusConfig(allow_unprotected_txs=True))
     assert allowing.digest != GENESIS.digest
     assert parse_genesis(json.dumps(allowing.to_json())) == allowing
 
 
-def test_the_first_validators_come_from_the_contracts_storage() -> None:
+def test_genesis_validators_are_read_from_contract_storage() -> None:
     assert list(GENESIS.validators.addresses) == MEMBERS
     assert GENESIS.header.extra_data == GENESIS.validators.digest
 
@@ -98,14 +102,14 @@ def test_the_first_validators_come_from_the_contracts_storage() -> None:
         "min_validators",
     ],
 )
-def test_the_genesis_hash_binds_every_consensus_setting(name: str) -> None:
+def test_genesis_hash_covers_every_consensus_setting(name: str) -> None:
     value = getattr(GENESIS.consensus, name)
     other = replace(GENESIS.consensus, **{name: value + 1})
     assert replace(GENESIS, consensus=other).digest != GENESIS.digest
 
 
-def test_the_genesis_hash_binds_forks_state_and_the_free_gas_rule() -> None:
-    forks = replace(GENESIS.consensus, fork_schedule=(ForkAt(0, "prague"),) * 2)
+def test_genesis_hash_covers_forks_balances_and_zero_base_fee() -> None:
+    forks = replace(GENESIS.consensus, fork_schedule=(ForkActivation(0, "prague"),) * 2)
     free = replace(GENESIS.consensus, zero_base_fee=True)
     richer = {**GENESIS.alloc, RICH: GenesisAccount(balance=1)}
     digests = [
@@ -118,14 +122,14 @@ def test_the_genesis_hash_binds_forks_state_and_the_free_gas_rule() -> None:
 
 
 def test_prev_randao_is_the_hash_of_the_canonical_configuration() -> None:
-    assert GENESIS.header.prev_randao == keccak256(GENESIS.consensus.canonical())
+    assert GENESIS.header.prev_randao == keccak256(GENESIS.consensus.canonical_json())
 
 
-def test_the_state_root_of_nothing_is_the_empty_tries() -> None:
-    assert state_root_of({}) == EMPTY_TRIE_ROOT
+def test_empty_allocation_has_empty_trie_root() -> None:
+    assert compute_state_root({}) == EMPTY_TRIE_ROOT
 
 
-def test_a_known_state_root() -> None:
+def test_state_root_of_one_account_matches_reference_trie() -> None:
     """The root of one funded account matches that of any Ethereum client."""
     from trie import HexaryTrie
 
@@ -134,7 +138,7 @@ def test_a_known_state_root() -> None:
     empty_code = keccak256(b"")
     fields = b"\x80\x01\xa0" + EMPTY_TRIE_ROOT + b"\xa0" + empty_code
     trie[keccak256(RICH)] = b"\xf8" + bytes([len(fields)]) + fields
-    assert state_root_of({RICH: account}) == trie.root_hash
+    assert compute_state_root({RICH: account}) == trie.root_hash
 
 
 TYPED = "0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266"
@@ -215,7 +219,7 @@ EDITS |= {
 
 
 @pytest.mark.parametrize("edit", EDITS)
-def test_an_edited_file_is_refused_with_its_reason(edit: str) -> None:
+def test_edited_genesis_file_is_rejected_with_a_reason(edit: str) -> None:
     change, expected = EDITS[edit]
     with pytest.raises(GenesisError, match=expected):
         parse_genesis(edited(change))
@@ -224,12 +228,12 @@ def test_an_edited_file_is_refused_with_its_reason(edit: str) -> None:
 @pytest.mark.parametrize(
     "text", ["", "[]", "{}", "null", '{"config": 3}', '{"config": {"qbft": 3}}', "\x00"]
 )
-def test_what_is_no_genesis_file_is_refused(text: str) -> None:
+def test_malformed_genesis_file_is_rejected(text: str) -> None:
     with pytest.raises(GenesisError, match="genesis file"):
         parse_genesis(text)
 
 
-def test_a_gas_limit_without_effect_is_told_and_stops_no_network(
+def test_top_level_gas_limit_is_ignored_with_a_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     changed = parse_genesis(edited(lambda d: d.update(gasLimit="0x1")))
@@ -237,13 +241,13 @@ def test_a_gas_limit_without_effect_is_told_and_stops_no_network(
     assert "gasLimit is ignored" in caplog.text
 
 
-def test_anothers_genesis_file_is_called_that() -> None:
+def test_geth_genesis_file_is_rejected_as_from_another_client() -> None:
     geth = {"config": {"chainId": 1337, "londonBlock": 0}, "alloc": {}}
     with pytest.raises(GenesisError, match=r"mine\.json: it is .* another client"):
         parse_genesis(json.dumps(geth), "mine.json")
 
 
-def test_numbers_and_addresses_may_be_written_in_other_ways() -> None:
+def test_alternative_number_and_address_formats_give_same_genesis_hash() -> None:
     def change(data: dict[str, Any]) -> None:
         data["config"]["chainId"] = "7001"
         data["config"]["qbft"]["gathering_ms"] = 40.0
@@ -261,7 +265,7 @@ def test_a_file_nested_too_deeply_is_refused() -> None:
 # --- reading the set from storage ---
 
 
-def test_the_set_is_read_slot_by_slot() -> None:
+def test_validator_set_is_read_from_consecutive_storage_slots() -> None:
     asked: list[int] = []
 
     def slot(position: int) -> int:
@@ -286,11 +290,11 @@ def test_the_set_is_read_slot_by_slot() -> None:
     ],
     ids=["empty", "large", "huge", "missing", "twice", "order", "zero", "no address"],
 )
-def test_a_malformed_state_names_nobody(storage: dict[int, int]) -> None:
+def test_malformed_storage_yields_no_validator_set(storage: dict[int, int]) -> None:
     assert read_validators(lambda position: storage.get(position, 0)) is None
 
 
-def test_the_largest_set_is_read() -> None:
+def test_validator_set_of_maximum_size_is_read() -> None:
     full = {0: MAX_VALIDATORS} | {n: n for n in range(1, MAX_VALIDATORS + 1)}
     found = read_validators(lambda position: full[position])
     assert found is not None
@@ -313,7 +317,7 @@ def made(**changes):
     return make_genesis(**arguments)
 
 
-def test_it_holds_balances_validators_and_every_system_contract():
+def test_new_genesis_contains_balances_validators_and_system_contracts():
     genesis = made()
     assert genesis.alloc[RICH].balance == 5
     assert genesis.validators.addresses == tuple(sorted(VALIDATORS))
@@ -323,7 +327,7 @@ def test_it_holds_balances_validators_and_every_system_contract():
     assert genesis.alloc[VALIDATOR_CONTRACT].code
 
 
-def test_the_deployer_of_deterministic_addresses_is_the_known_one():
+def test_genesis_includes_the_standard_create2_deployer():
     deployer = Address(bytes.fromhex("4e59b44847b379578588920ca78fbf26c0b4956c"))
     code = next(p.code for p in predeploys() if p.address == deployer)
     assert keccak256(code).hex() == (
@@ -331,7 +335,7 @@ def test_the_deployer_of_deterministic_addresses_is_the_known_one():
     )
 
 
-def test_equal_arguments_give_the_equal_genesis_and_the_file_repeats_it():
+def test_genesis_creation_is_deterministic():
     genesis = made()
     assert made().digest == genesis.digest
     assert made(validators=VALIDATORS[::-1]).digest == genesis.digest
@@ -339,7 +343,7 @@ def test_equal_arguments_give_the_equal_genesis_and_the_file_repeats_it():
     assert made(chain_id=7001, timestamp=1).digest != genesis.digest
 
 
-def test_a_network_with_free_gas_begins_at_zero():
+def test_free_gas_genesis_has_zero_base_fee():
     assert made(consensus=ConsensusConfig(zero_base_fee=True)).base_fee_per_gas == 0
 
 
@@ -354,7 +358,7 @@ def test_a_network_with_free_gas_begins_at_zero():
         ({"balances": {VALIDATOR_CONTRACT: 1}}, "system contract"),
     ],
 )
-def test_what_makes_no_network_is_refused(changes, says):
+def test_genesis_creation_rejects_invalid_arguments(changes, says):
     with pytest.raises(GenesisError, match=says):
         made(**changes)
 
@@ -371,13 +375,13 @@ def chain() -> MadeChain:
 
 
 def record_of(chain: MadeChain) -> Continuation:
-    left = ValidatorSet.of([key.address for key in LEFT])
+    left = ValidatorSet.from_addresses([key.address for key in LEFT])
     lost = tuple(sorted(key.address for key in LOST))
     parent = chain.header(2)
     return Continuation(chain.genesis.digest, 2, parent.digest, left, lost)
 
 
-def test_blocks_after_it_are_final_only_for_who_has_the_record(
+def test_blocks_after_chain_continuation_verify_only_with_its_record(
     chain: MadeChain,
 ) -> None:
     changes = [change(chain, 3)]
@@ -390,13 +394,15 @@ def test_blocks_after_it_are_final_only_for_who_has_the_record(
     assert len(verify_finality(certified(chain, 2), [], genesis)) == 4
 
 
-def test_who_has_the_old_genesis_is_told_the_record_and_may_accept_it(
+def test_unknown_continuation_must_be_explicitly_accepted(
     chain: MadeChain,
 ) -> None:
     changes = [change(chain, 2)]
     for number in (3, 5):
         block = certified(chain, number)
-        with pytest.raises(NotAccepted, match=f"after block 2 .* 2 of 4 .*{RECORD}"):
+        with pytest.raises(
+            UntrustedContinuation, match=f"after block 2 .* 2 of 4 .*{RECORD}"
+        ):
             verify_finality(block, changes, chain.genesis)
         digest = Hash32(bytes.fromhex(RECORD[2:]))
         for told in (
@@ -405,21 +411,21 @@ def test_who_has_the_old_genesis_is_told_the_record_and_may_accept_it(
         ):
             assert len(verify_finality(block, changes, told)) == 2
         others = replace(chain.genesis, accepted=frozenset([chain.genesis.digest]))
-        with pytest.raises(NotAccepted):
+        with pytest.raises(UntrustedContinuation):
             verify_finality(block, changes, others)
 
 
 @pytest.mark.parametrize("left", [FIRST[:3], [FIRST[0], KEYS[5]]])
-def test_a_quorum_or_a_stranger_cannot_go_on_so(
+def test_continuation_by_a_quorum_or_non_validator_is_rejected(
     chain: MadeChain, left: list[PrivateKey]
 ) -> None:
-    members = ValidatorSet.of([key.address for key in left]).addresses
-    changes = [SetChange(certified(chain, 2), members)]
+    members = ValidatorSet.from_addresses([key.address for key in left]).addresses
+    changes = [ValidatorSetChange(certified(chain, 2), members)]
     with pytest.raises(ProofInvalid, match="do not match its header"):
         verify_finality(certified(chain, 3), changes, chain.genesis)
 
 
-def test_the_genesis_file_keeps_its_hash_and_carries_the_record(
+def test_continuation_record_in_genesis_file_keeps_genesis_hash(
     chain: MadeChain,
 ) -> None:
     import json
@@ -429,14 +435,14 @@ def test_the_genesis_file_keeps_its_hash_and_carries_the_record(
     found = parse_genesis(json.dumps(told))
     assert found.continued == (record,)
     assert found.digest == chain.genesis.digest
-    assert successors(found.continued, 2, record.parent) == record.validators
-    assert successors(found.continued, 2, found.digest) is None
+    assert continuing_validators(found.continued, 2, record.parent) == record.validators
+    assert continuing_validators(found.continued, 2, found.digest) is None
     told["config"]["continued"][0]["storage"]["0x0"] = "0x1"
     with pytest.raises(GenesisError, match="the file was edited"):
         parse_genesis(json.dumps(told))
 
 
-def test_who_names_others_or_has_another_block_gets_another_hash(
+def test_continuation_hash_covers_every_field(
     chain: MadeChain,
 ) -> None:
     record = record_of(chain)
@@ -449,7 +455,7 @@ def test_who_names_others_or_has_another_block_gets_another_hash(
     assert len({one.digest for one in (record, *others)}) == 5
 
 
-def test_its_words_are_the_new_set_in_the_validator_contract(chain: MadeChain) -> None:
+def test_continuation_storage_holds_the_new_validator_set(chain: MadeChain) -> None:
     record = record_of(chain)
     words = record.storage
     assert read_validators(lambda slot: words[slot]) == record.validators.addresses

@@ -12,15 +12,15 @@ from hypothesis import strategies as st
 
 from chandlery.node.chain.block import decode_receipt
 from chandlery.node.chain.proofs import (
-    FORMAT,
-    MOVED,
-    PLACED,
+    ORDER_MOVED_SIGNATURE,
+    ORDER_PLACED_SIGNATURE,
+    RECEIPT_FORMAT,
     CertifiedHeader,
     ProofInvalid,
-    SetChange,
+    ValidatorSetChange,
     describe_log,
     prove_receipt,
-    set_changes,
+    validator_set_changes,
     verify_finality,
     verify_order,
     verify_receipt,
@@ -47,8 +47,8 @@ def certified(chain: MadeChain, number: int) -> CertifiedHeader:
     return CertifiedHeader(chain.header(number), CommitCertificate.decode(raw))
 
 
-def change(chain: MadeChain, number: int) -> SetChange:
-    return SetChange(certified(chain, number), chain.validators(number))
+def change(chain: MadeChain, number: int) -> ValidatorSetChange:
+    return ValidatorSetChange(certified(chain, number), chain.validators(number))
 
 
 @pytest.fixture
@@ -63,12 +63,14 @@ def changing() -> MadeChain:
     return chain
 
 
-def test_a_block_of_the_first_set_needs_nothing_but_itself(changing: MadeChain) -> None:
+def test_block_signed_by_genesis_validators_needs_no_set_changes(
+    changing: MadeChain,
+) -> None:
     signers = verify_finality(certified(changing, 2), [], changing.genesis)
-    assert signers == ValidatorSet.of([key.address for key in FIRST])
+    assert signers == ValidatorSet.from_addresses([key.address for key in FIRST])
 
 
-def test_each_change_hands_over_to_the_next_set(changing: MadeChain) -> None:
+def test_finality_proof_follows_validator_set_changes(changing: MadeChain) -> None:
     changes = [change(changing, 2), change(changing, 4)]
     signers = verify_finality(certified(changing, 5), changes, changing.genesis)
     assert len(signers) == len(KEYS)
@@ -84,7 +86,7 @@ def test_each_change_hands_over_to_the_next_set(changing: MadeChain) -> None:
         ([2, 4, 5], "changes nothing"),
     ],
 )
-def test_changes_left_out_or_out_of_order_are_noticed(
+def test_missing_or_reordered_set_changes_are_rejected(
     changing: MadeChain, numbers: list[int], said: str
 ) -> None:
     changes = [change(changing, number) for number in numbers]
@@ -92,18 +94,22 @@ def test_changes_left_out_or_out_of_order_are_noticed(
         verify_finality(certified(changing, 5), changes, changing.genesis)
 
 
-def test_a_block_before_the_last_change_is_refused(changing: MadeChain) -> None:
+def test_proof_with_set_change_not_before_its_block_is_rejected(
+    changing: MadeChain,
+) -> None:
     with pytest.raises(ProofInvalid, match="not after the last change"):
         verify_finality(certified(changing, 2), [change(changing, 2)], changing.genesis)
 
 
-def test_members_that_the_header_does_not_name_are_refused(changing: MadeChain) -> None:
-    forged = SetChange(certified(changing, 2), changing.validators(0))
+def test_set_change_that_does_not_match_its_header_is_rejected(
+    changing: MadeChain,
+) -> None:
+    forged = ValidatorSetChange(certified(changing, 2), changing.validators(0))
     with pytest.raises(ProofInvalid, match="do not match its header"):
         verify_finality(certified(changing, 3), [forged], changing.genesis)
 
 
-def test_too_few_signatures_are_no_quorum(changing: MadeChain) -> None:
+def test_finality_proof_without_quorum_is_rejected(changing: MadeChain) -> None:
     block = certified(changing, 1)
     seals = block.certificate.seals[:-1]
     few = CommitCertificate(1, 0, block.header.digest, seals)
@@ -111,14 +117,14 @@ def test_too_few_signatures_are_no_quorum(changing: MadeChain) -> None:
         verify_finality(CertifiedHeader(block.header, few), [], changing.genesis)
 
 
-def test_signatures_for_another_chain_are_worth_nothing(changing: MadeChain) -> None:
+def test_finality_proof_from_another_chain_is_rejected(changing: MadeChain) -> None:
     other = MadeChain(SECOND)
     with pytest.raises(ProofInvalid, match="not a validator"):
         verify_finality(certified(changing, 1), [], other.genesis)
 
 
 @pytest.mark.parametrize("swapped", [(2, 1), (1, 2)])
-def test_a_certificate_belongs_to_one_block(
+def test_certificate_of_another_block_is_rejected(
     changing: MadeChain, swapped: tuple[int, int]
 ) -> None:
     header, certificate = swapped
@@ -130,10 +136,12 @@ def test_a_certificate_belongs_to_one_block(
 
 
 @given(st.lists(st.integers(0, 3), min_size=1, max_size=60))
-def test_the_changes_found_lead_from_genesis_to_the_block(sets: list[int]) -> None:
+def test_set_change_search_links_genesis_validators_to_block_signers(
+    sets: list[int],
+) -> None:
     number = len(sets)
     digests = [bytes([one]) for one in sets]
-    heights = set_changes(digests.__getitem__, number)
+    heights = validator_set_changes(digests.__getitem__, number)
     assert heights == sorted(set(heights))
     signer = digests[0]
     for height in heights:
@@ -154,7 +162,7 @@ def test_every_receipt_of_a_block_has_a_proof(count: int) -> None:
         assert receipt.logs == (placed_log(position),)
 
 
-def test_a_proof_of_one_position_is_none_of_another() -> None:
+def test_receipt_proof_fails_for_another_position() -> None:
     chain = MadeChain()
     receipts = [receipt_of(placed_log(number)) for number in range(40)]
     header = chain.header(chain.add(*receipts))
@@ -164,7 +172,7 @@ def test_a_proof_of_one_position_is_none_of_another() -> None:
             verify_receipt(header, position, proof)
 
 
-def test_absence_is_no_receipt() -> None:
+def test_proof_of_absent_receipt_is_rejected() -> None:
     chain = MadeChain()
     receipts = [receipt_of(placed_log(number)) for number in range(4)]
     header = chain.header(chain.add(*receipts))
@@ -172,7 +180,7 @@ def test_absence_is_no_receipt() -> None:
         verify_receipt(header, 9, prove_receipt(receipts, 9))
 
 
-def test_nodes_that_lead_nowhere_are_refused() -> None:
+def test_receipt_proof_with_extra_trie_nodes_is_rejected() -> None:
     chain = MadeChain()
     receipts = [receipt_of(placed_log(number)) for number in range(40)]
     header = chain.header(chain.add(*receipts))
@@ -182,7 +190,7 @@ def test_nodes_that_lead_nowhere_are_refused() -> None:
 
 
 @pytest.mark.parametrize("junk", [b"", b"\x80", b"\xc0", b"\xf8", bytes(40)])
-def test_junk_is_no_proof(junk: bytes) -> None:
+def test_garbage_receipt_proof_is_rejected(junk: bytes) -> None:
     chain = MadeChain()
     header = chain.header(chain.add(receipt_of()))
     with pytest.raises(ProofInvalid):
@@ -206,7 +214,7 @@ def document_of(chain: MadeChain, *places: tuple[int, int]) -> dict[str, Any]:
         described = [describe_log(log, header) for log in wanted]
         events += [event for event in described if event is not None]
     return {
-        "format": FORMAT,
+        "format": RECEIPT_FORMAT,
         "chain_id": chain.genesis.chain_id,
         "genesis_hash": "0x" + chain.genesis.digest.hex(),
         "shop": "0x" + SHOP.hex(),
@@ -235,7 +243,7 @@ def document(chain: MadeChain) -> dict[str, Any]:
     return document_of(chain, (2, 20), (4, 0))
 
 
-def test_a_receipt_tells_what_happened(chain: MadeChain, document: Any) -> None:
+def test_verified_order_proof_lists_its_events(chain: MadeChain, document: Any) -> None:
     proven = verify_order(document, chain.genesis)
     placed, moved = proven.events
     assert (proven.shop, proven.order_id) == (SHOP, ORDER)
@@ -302,7 +310,7 @@ def is_refused(document: Any, chain: MadeChain) -> bool:
     return False
 
 
-def test_no_field_can_be_changed_removed_or_added(
+def test_order_proof_with_any_field_altered_is_rejected(
     chain: MadeChain, document: dict[str, Any]
 ) -> None:
     tried = 0
@@ -328,22 +336,24 @@ def test_no_field_can_be_changed_removed_or_added(
     assert tried > 200
 
 
-def test_another_networks_genesis_does_not_believe_it(document: Any) -> None:
+def test_order_proof_is_rejected_under_another_genesis(document: Any) -> None:
     with pytest.raises(ProofInvalid, match="genesis_hash"):
         verify_order(document, MadeChain(SECOND).genesis)
 
 
-def test_a_later_event_alone_does_not_show_that_it_was_placed(chain: MadeChain) -> None:
+def test_order_proof_without_the_placed_event_is_rejected(chain: MadeChain) -> None:
     with pytest.raises(ProofInvalid, match="order 7 was placed"):
         verify_order(document_of(chain, (4, 0)), chain.genesis)
 
 
-def test_the_same_proof_twice_is_refused(chain: MadeChain) -> None:
+def test_order_proof_with_duplicate_receipt_is_rejected(chain: MadeChain) -> None:
     with pytest.raises(ProofInvalid, match="not in the order"):
         verify_order(document_of(chain, (2, 20), (2, 20)), chain.genesis)
 
 
-def test_another_orders_transaction_proves_nothing(chain: MadeChain) -> None:
+def test_order_proof_with_receipt_of_another_order_is_rejected(
+    chain: MadeChain,
+) -> None:
     with pytest.raises(ProofInvalid, match="no event for order 7"):
         verify_order(document_of(chain, (2, 20), (3, 0)), chain.genesis)
 
@@ -354,8 +364,8 @@ def test_a_block_of_a_development_chain_has_no_proof(chain: MadeChain) -> None:
         asyncio.run(methods.receipt_proof([hash_of(0, 0)]))
 
 
-@pytest.mark.parametrize("declared", [PLACED, MOVED])
-def test_events_are_declared_as_in_the_contract(declared: str) -> None:
+@pytest.mark.parametrize("declared", [ORDER_PLACED_SIGNATURE, ORDER_MOVED_SIGNATURE])
+def test_event_signatures_match_the_contract_abi(declared: str) -> None:
     name = declared.partition("(")[0]
     (entry,) = [e for e in load_artifact().abi if e.get("name") == name]
     kinds = ",".join(item["type"] for item in entry["inputs"])

@@ -20,7 +20,7 @@ from chandlery.node.chain.contracts import (
     validators_artifact,
 )
 from chandlery.node.chain.genesis import MINIMUM_SIZE_SLOT, ConsensusConfig
-from chandlery.node.chain.validators import ValidatorSet, faulty_max, quorum
+from chandlery.node.chain.validators import ValidatorSet, max_faulty, quorum
 from chandlery.node.execution.executor import Call
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.primitives.keccak import keccak256
@@ -34,51 +34,51 @@ def address(number: int) -> Address:
 
 
 A, B, C, D = (address(n) for n in (10, 20, 30, 40))
-SET = ValidatorSet.of([C, A, D, B])
+SET = ValidatorSet.from_addresses([C, A, D, B])
 
 
-def test_the_arithmetic_of_small_sets() -> None:
+def test_quorum_and_fault_tolerance_for_one_to_ten_validators() -> None:
     sizes = range(1, 11)
-    assert [faulty_max(n) for n in sizes] == [0, 0, 0, 1, 1, 1, 2, 2, 2, 3]
+    assert [max_faulty(n) for n in sizes] == [0, 0, 0, 1, 1, 1, 2, 2, 2, 3]
     assert [quorum(n) for n in sizes] == [1, 2, 2, 3, 4, 4, 5, 6, 6, 7]
 
 
 @given(st.integers(1, 1_000))
-def test_two_quorums_share_an_honest_validator_and_honest_ones_are_a_quorum(
+def test_quorums_overlap_in_an_honest_validator_and_are_reachable(
     n: int,
 ) -> None:
-    f = faulty_max(n)
+    f = max_faulty(n)
     assert 2 * quorum(n) - n > f
     assert n - f >= quorum(n)
 
 
 def test_members_are_sorted_and_distinct() -> None:
     assert SET.addresses == (A, B, C, D)
-    assert (len(SET), SET.quorum, SET.faulty_max) == (4, 3, 1)
+    assert (len(SET), SET.quorum, SET.max_faulty) == (4, 3, 1)
     assert B in SET
     assert address(5) not in SET
     with pytest.raises(ValueError, match="distinct"):
-        ValidatorSet.of([A, A])
+        ValidatorSet.from_addresses([A, A])
     with pytest.raises(ValueError, match="distinct"):
         ValidatorSet((B, A))
     with pytest.raises(ValueError, match="at least one"):
         ValidatorSet(())
 
 
-def test_the_proposer_follows_the_coinbase_and_then_the_round() -> None:
+def test_proposer_rotates_by_parent_coinbase_and_round() -> None:
     assert [SET.proposer(A, r) for r in range(5)] == [B, C, D, A, B]
     assert SET.proposer(D, 0) == A
     assert SET.proposer(ZERO_ADDRESS, 0) == A
     assert SET.proposer(A, 2**64) == B
 
 
-def test_the_next_higher_address_follows_a_coinbase_that_left() -> None:
+def test_proposer_after_removed_validator_is_next_higher_address() -> None:
     assert SET.proposer(address(25), 0) == C
     assert SET.proposer(address(25), 1) == D
     assert SET.proposer(address(99), 0) == A
 
 
-def test_the_digest_is_of_the_joined_addresses() -> None:
+def test_validator_set_digest_is_keccak_of_concatenated_addresses() -> None:
     assert SET.digest == keccak256(A + B + C + D)
 
 
@@ -89,7 +89,7 @@ FUNDED = (*MEMBERS, "new", "other")
 CODE_SHA256 = "3a33ec4e8db4fad325b94f70b7145775b729fb8d865639e4718ecfc0da30699a"
 
 
-def test_the_artifact_is_of_this_source():
+def test_validator_contract_source_and_bytecode_hashes_are_pinned():
     """Existing networks have this code in their genesis, so changes must
     be deliberate.
     """
@@ -100,12 +100,12 @@ def test_the_artifact_is_of_this_source():
 
 
 @pytest.mark.long
-def test_the_artifact_is_what_the_source_compiles_to():
+def test_validator_contract_artifact_matches_compiled_source():
     compiled = compile_source(SOURCE.read_text())
     assert json.loads(ARTIFACT.read_text()) == json.loads(json.dumps(compiled))
 
 
-def test_the_set_lies_where_the_node_reads_it():
+def test_contract_storage_layout_matches_slots_the_node_reads():
     layout = validators_artifact()["storage_layout"]
     assert layout["validators"]["slot"] == 0
     assert layout["validators"]["type"] == f"DynArray[address, {MAX_VALIDATORS}]"
@@ -199,7 +199,7 @@ def admit_new(registry: Registry) -> None:
     assert registry.send("new", "accept") == ""
 
 
-def test_a_candidate_counts_when_a_quorum_voted_and_it_accepted(registry):
+def test_candidate_joins_after_quorum_vote_and_own_acceptance(registry):
     assert registry.read("quorum") == 3
     registry.send("v1", "propose", "new")
     registry.send("v2", "vote_for", "new")
@@ -211,7 +211,7 @@ def test_a_candidate_counts_when_a_quorum_voted_and_it_accepted(registry):
     assert registry.read("get_candidates") == ()
 
 
-def test_the_next_set_is_told_with_the_block_that_makes_it(registry):
+def test_executed_block_reports_the_new_validator_set(registry):
     admit_new(registry)
     header = registry.chain.header
     expected = tuple(sorted(address_of(word) for word in (*MEMBERS, "new")))
@@ -220,7 +220,7 @@ def test_the_next_set_is_told_with_the_block_that_makes_it(registry):
     assert header.extra_data != registry.chain.genesis.header.extra_data
 
 
-def test_a_quorum_removes_a_member(registry):
+def test_quorum_vote_removes_a_validator(registry):
     for word in ("v1", "v2"):
         assert registry.send(word, "vote_against", "v4") == ""
     assert registry.members == set(MEMBERS)
@@ -228,7 +228,7 @@ def test_a_quorum_removes_a_member(registry):
     assert registry.members == {"v1", "v2", "v3"}
 
 
-def test_the_set_never_gets_smaller_than_its_minimum(tmp_path):
+def test_validator_set_cannot_shrink_below_its_minimum_size(tmp_path):
     registry = Registry(tmp_path, minimum=4)
     registry.send("v1", "vote_against", "v4")
     registry.send("v2", "vote_against", "v4")
@@ -237,7 +237,7 @@ def test_the_set_never_gets_smaller_than_its_minimum(tmp_path):
     registry.executor.close()
 
 
-def test_there_is_one_change_in_a_block(registry):
+def test_at_most_one_validator_set_change_per_block(registry):
     for candidate, proposer in (("new", "v1"), ("other", "v2")):
         registry.send(proposer, "propose", candidate)
         for word in {"v1", "v2", "v3"} - {proposer}:
@@ -249,7 +249,7 @@ def test_there_is_one_change_in_a_block(registry):
     assert registry.members == set(FUNDED)
 
 
-def test_votes_of_a_removed_member_are_void_even_when_it_returns(registry):
+def test_votes_of_removed_validator_stay_void_after_it_rejoins(registry):
     registry.send("v4", "propose", "new")
     for word in ("v1", "v2", "v3"):
         registry.send(word, "vote_against", "v4")
@@ -274,7 +274,7 @@ def test_votes_of_an_earlier_ballot_are_void(registry):
     assert registry.send("new", "accept") == "no quorum yet"
 
 
-def test_a_vote_can_be_taken_back(registry):
+def test_validator_can_retract_its_vote(registry):
     registry.send("v1", "propose", "new")
     registry.send("v2", "vote_for", "new")
     assert registry.send("v2", "retract", "new") == ""
@@ -282,7 +282,7 @@ def test_a_vote_can_be_taken_back(registry):
     assert registry.send("v2", "retract", "new") == "no vote"
 
 
-def test_a_candidate_without_votes_can_be_dropped_and_one_drops_itself(registry):
+def test_candidate_can_be_dropped_without_votes_or_by_itself(registry):
     registry.send("v1", "propose", "new")
     assert registry.send("other", "drop", "new") == "still has votes"
     registry.send("v1", "retract", "new")
@@ -304,13 +304,13 @@ def test_a_candidate_without_votes_can_be_dropped_and_one_drops_itself(registry)
         ("v1", "drop", "new", "not proposed"),
     ],
 )
-def test_what_is_not_allowed_is_refused_with_its_reason(
+def test_forbidden_contract_call_reverts_with_a_reason(
     registry, word, function, argument, reason
 ):
     assert registry.send(word, function, argument) == reason
 
 
-def test_nobody_votes_twice_or_fills_the_list_with_candidates(registry):
+def test_double_votes_and_second_pending_candidates_are_rejected(registry):
     registry.send("v1", "propose", "new")
     assert registry.send("v1", "vote_for", "new") == "already voted"
     assert registry.send("v2", "propose", "new") == "already proposed: vote for it"
@@ -318,7 +318,7 @@ def test_nobody_votes_twice_or_fills_the_list_with_candidates(registry):
     assert registry.send("other", "accept") == "not proposed"
 
 
-def test_a_malformed_state_leaves_the_set_as_it_was():
+def test_malformed_contract_storage_yields_no_validator_set():
     words = [int.from_bytes(address_of(word), "big") for word in MEMBERS]
     good = dict(enumerate([len(words), *sorted(words)]))
     assert read_validators(lambda slot: good.get(slot, 0)) is not None

@@ -62,7 +62,7 @@ def logging_as_before() -> Iterator[None]:
     root.setLevel(level)
 
 
-def test_every_command_is_listed_in_the_same_manner() -> None:
+def test_help_lists_every_command_in_a_consistent_style() -> None:
     _, _, *groups, _ = called("help").stdout.split("\n\n")
     listed = [line for group in groups for line in group.splitlines()[1:]]
     assert len(listed) == len(entry_points(group="chandlery.commands"))
@@ -106,12 +106,16 @@ def assert_refused(
 
 
 @pytest.mark.parametrize("flag", ["--rpc-port", "--p2p-port", "--metrics-port"])
-def test_a_taken_port_is_named(node: Path, taken_port: int, flag: str) -> None:
+def test_port_in_use_error_names_the_port(
+    node: Path, taken_port: int, flag: str
+) -> None:
     assert_refused(start(node, flag, str(taken_port)), 2, str(taken_port))
 
 
 @pytest.mark.slow
-def test_a_taken_port_for_metrics_stops_no_node(node: Path, taken_port: int) -> None:
+def test_node_starts_even_if_metrics_port_is_in_use(
+    node: Path, taken_port: int
+) -> None:
     file, before = node / "node.toml", (node / "node.toml").read_text()
     port = load_config(node, environment={}).metrics.port
     file.write_text(before.replace(f"port = {port}", f"port = {taken_port}"))
@@ -140,12 +144,12 @@ def test_an_edited_genesis_is_refused(node: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["key.json", "password", "tls/key.pem"])
-def test_a_secret_that_others_can_read_is_refused(node: Path, name: str) -> None:
+def test_secret_file_readable_by_other_users_is_rejected(node: Path, name: str) -> None:
     (node / name).chmod(0o644)
     assert_refused(start(node), 3, "chmod 600")
 
 
-def test_a_directory_that_is_no_node_is_refused(tmp_path: Path) -> None:
+def test_start_in_uninitialized_directory_suggests_init(tmp_path: Path) -> None:
     assert_refused(start(tmp_path / "nothing"), 2, "chandlery init")
 
 
@@ -155,12 +159,12 @@ def test_a_second_process_on_one_directory_is_refused(node: Path) -> None:
         assert_refused(start(node), 3, "is used by process")
 
 
-def test_a_newer_layout_is_refused(node: Path) -> None:
+def test_newer_directory_layout_version_is_rejected(node: Path) -> None:
     (node / "VERSION").write_text("99\n")
     assert_refused(start(node), 4, "newer version")
 
 
-def test_a_validator_whose_loss_is_too_many_ends_without_its_safety_log(
+def test_sole_validator_without_safety_log_refuses_to_start(
     node: Path,
 ) -> None:
     (node / "safety.log").unlink()
@@ -169,7 +173,7 @@ def test_a_validator_whose_loss_is_too_many_ends_without_its_safety_log(
 
 
 @pytest.mark.slow
-def test_recover_needs_consent_and_then_signs_above_a_height(node: Path) -> None:
+def test_recover_requires_confirmation_and_restores_signing(node: Path) -> None:
     (node / "safety.log").unlink()
     assert_refused(called("recover", str(node)), 3, "--i-understand")
     without = called("recover", str(node), "--i-understand")
@@ -186,7 +190,7 @@ def test_recover_needs_consent_and_then_signs_above_a_height(node: Path) -> None
         )
 
 
-def test_a_damaged_safety_log_is_refused_loudly(node: Path) -> None:
+def test_damaged_safety_log_stops_startup_and_suggests_recover(node: Path) -> None:
     log = node / "safety.log"
     content = bytearray(log.read_bytes())
     content[len(content) // 2] ^= 1
@@ -209,7 +213,7 @@ def test_a_damaged_safety_log_is_refused_loudly(node: Path) -> None:
         (("init", "/proc/nothing"), 4, "/proc/nothing"),
     ],
 )
-def test_a_wrong_command_gets_one_clear_line(
+def test_invalid_command_prints_a_one_line_error(
     words: tuple[str, ...],
     code: int,
     message: str,
@@ -220,7 +224,7 @@ def test_a_wrong_command_gets_one_clear_line(
     assert_refused(called(*words), code, message)
 
 
-def test_init_never_overwrites(made: Path) -> None:
+def test_init_does_not_overwrite_an_existing_network(made: Path) -> None:
     before = (made / "genesis.json").read_text()
     assert_refused(called("init", str(made)), 2, "not empty")
     assert (made / "genesis.json").read_text() == before
@@ -232,7 +236,7 @@ def test_a_setting_that_is_misspelt_is_refused(node: Path) -> None:
     assert_refused(start(node), 2, "did you mean 'max_transactions'")
 
 
-def test_the_version_and_the_overview_are_printed() -> None:
+def test_version_and_help_options_print_their_output() -> None:
     assert chandlery("--version").stdout.startswith("chandlery ")
     overview = called("--help").stdout
     assert "network" in overview

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from chandlery.common.commands import CommandError
-from chandlery.common.jsonrpc import RpcAnswerError
-from chandlery.node.chain.changes import Change
+from chandlery.common.jsonrpc import RpcResponseError
+from chandlery.node.chain.changes import SettingsChange
 from chandlery.node.cli import changes
 from chandlery.node.cli.main import main
 from chandlery.node.networks import voting
@@ -18,7 +18,7 @@ from chandlery.node.networks.calibration import Calibration
 from tests.common.wording import mentions
 from tests.node.app.statuses import LATER, MEMBERS, well
 
-WORD = Change.of_json(LATER).word
+WORD = SettingsChange.from_json(LATER).storage_word
 OLD = {"wire_version": 3}
 
 
@@ -32,7 +32,7 @@ def sent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[bytes]:
         votes.append(words[3])
         return {"blockNumber": "0xa"}
 
-    monkeypatch.setattr(changes, "send", send)
+    monkeypatch.setattr(changes, "send_as_node", send)
     monkeypatch.setattr(changes, "_is_deployed", lambda _: True)
     monkeypatch.setattr(changes, "_check_machine", lambda *_: None)
     show(monkeypatch, well(chain_id=1, head={"hash": "0x"}), {})
@@ -52,7 +52,7 @@ def run(*words: str) -> int:
     return main(["changes", *words, "--node", "none"])
 
 
-def test_a_proposal_keeps_what_it_does_not_name(sent: list[bytes]) -> None:
+def test_proposal_keeps_settings_that_are_not_specified(sent: list[bytes]) -> None:
     assert run("propose", "--at", "+41", "--gas-limit", "60000000") == 0
     assert [int.from_bytes(data[4:], "big") for data in sent] == [WORD]
 
@@ -67,7 +67,7 @@ def test_a_proposal_keeps_what_it_does_not_name(sent: list[bytes]) -> None:
         (("--at", "50", "--gas-limit", str(1 << 40)), "at most 40 bits"),
     ],
 )
-def test_what_is_no_proposal_is_told_and_not_sent(
+def test_invalid_proposal_is_reported_and_not_sent(
     sent: list[bytes],
     capsys: pytest.CaptureFixture[str],
     words: tuple[str, ...],
@@ -78,13 +78,13 @@ def test_what_is_no_proposal_is_told_and_not_sent(
     assert not sent
 
 
-def test_a_height_is_a_number(capsys: pytest.CaptureFixture[str]) -> None:
+def test_non_numeric_height_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         run("propose", "--at", "soon", "--gas-limit", "60000000")
     assert mentions(capsys.readouterr().err, "a height", "+1000")
 
 
-def test_a_vote_that_would_cost_the_quorum_needs_a_word_more(
+def test_vote_that_would_break_the_quorum_requires_anyway_flag(
     sent: list[bytes],
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -101,13 +101,13 @@ def test_a_vote_that_would_cost_the_quorum_needs_a_word_more(
     assert len(sent) == 2
 
 
-def test_one_of_several_proposals_is_named_by_its_height(
+def test_vote_needs_a_height_when_several_proposals_are_open(
     sent: list[bytes],
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    other = Change.of_json({**LATER, "height": 60}).word
-    over = Change.of_json({**LATER, "height": 5}).word
+    other = SettingsChange.from_json({**LATER, "height": 60}).storage_word
+    over = SettingsChange.from_json({**LATER, "height": 5}).storage_word
     wishes = {WORD: ["0xaa"], other: ["0xbb"], over: ["0xcc"], 0: ["0xdd"]}
     show(monkeypatch, well(), wishes)
     assert run("vote") == 1
@@ -116,12 +116,12 @@ def test_one_of_several_proposals_is_named_by_its_height(
     assert int.from_bytes(sent[0][4:], "big") == other
 
 
-def test_a_vote_that_comes_too_late_is_told_and_not_sent(
+def test_vote_too_close_to_activation_height_is_not_sent(
     sent: list[bytes],
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    soon = Change.of_json({**LATER, "height": 29}).word
+    soon = SettingsChange.from_json({**LATER, "height": 29}).storage_word
     show(monkeypatch, well(), {soon: ["0xaa"]})
     assert run("vote") == 1
     assert mentions(capsys.readouterr().err, "block 29", "too soon", "9")
@@ -132,7 +132,7 @@ def test_a_vote_that_comes_too_late_is_told_and_not_sent(
     ("head", "said"),
     [(45, "block 50 .*too soon.* 45"), (10, "reverted: no validator")],
 )
-def test_a_vote_that_the_chain_overtakes_is_told_as_one_that_came_too_late(
+def test_vote_reverted_because_chain_advanced_is_reported_as_late(
     sent: list[bytes],
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -145,14 +145,14 @@ def test_a_vote_that_the_chain_overtakes_is_told_as_one_that_came_too_late(
     def refused(*_: Any, **__: Any) -> None:
         status["head"]["height"] = head
         error = {"code": 3, "message": "execution reverted: no validator"}
-        raise RpcAnswerError("eth_call", error)
+        raise RpcResponseError("eth_call", error)
 
-    monkeypatch.setattr(changes, "send", refused)
+    monkeypatch.setattr(changes, "send_as_node", refused)
     assert run("vote") == 1
     assert re.search(said, capsys.readouterr().err)
 
 
-def test_a_vote_that_the_contract_refused_is_told_with_its_reason(
+def test_reverted_vote_is_reported_with_its_reason(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def call(_: str, method: str, *__: Any) -> dict[str, str]:
@@ -162,16 +162,16 @@ def test_a_vote_that_the_contract_refused_is_told_with_its_reason(
 
     monkeypatch.setattr(voting, "call", call)
     with pytest.raises(CommandError, match="reverted: too soon"):
-        voting._wait("", "0x1", {})
+        voting._wait_for_receipt("", "0x1", {})
 
 
-def test_the_list_tells_what_can_still_be_decided(
+def test_list_shows_only_open_proposals_with_vote_counts(
     sent: list[bytes],
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    other = Change.of_json({**LATER, "height": 60}).word
-    over = Change.of_json({**LATER, "height": 5}).word
+    other = SettingsChange.from_json({**LATER, "height": 60}).storage_word
+    over = SettingsChange.from_json({**LATER, "height": 5}).storage_word
     wishes = {WORD: ["0xaa", "0xbb"], other: ["0xcc"], over: ["0xdd"]}
     show(monkeypatch, well(next_settings=LATER, rows={"0xbb": OLD}), wishes)
     assert main(["changes", "list"]) == 0
@@ -183,10 +183,10 @@ def test_the_list_tells_what_can_still_be_decided(
     assert mentions(told, "4 validators", "1 would stop", "would continue")
 
 
-def test_a_machine_that_is_too_slow_for_the_gas_is_told(
+def test_gas_limit_too_high_for_this_machine_is_reported(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    change = Change.of_json({**LATER, "gas_limit": 100_000_000})
+    change = SettingsChange.from_json({**LATER, "gas_limit": 100_000_000})
     speed = Calibration("pyevm", 10_000_000.0)
     problem = changes.machine_problem(change, 8, speed)
     assert mentions(problem, "10 s", "8 s", "80000000")
@@ -196,7 +196,7 @@ def test_a_machine_that_is_too_slow_for_the_gas_is_told(
 NEW = {address: {"wire_version": 5} for address in MEMBERS}
 
 
-def test_a_hard_fork_waits_for_every_validator(
+def test_hardfork_proposal_requires_all_validators_to_be_upgraded(
     sent: list[bytes],
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -209,11 +209,13 @@ def test_a_hard_fork_waits_for_every_validator(
     show(monkeypatch, well(rows=NEW), {})
     assert run(*words) == 0
     assert "fork osaka instead of prague" in capsys.readouterr().out
-    [vote] = [Change.decode(int.from_bytes(data[4:], "big")) for data in sent]
-    assert vote == Change.of_json({**LATER, "gas_limit": 30_000_000, "fork": "osaka"})
+    [vote] = [SettingsChange.decode(int.from_bytes(data[4:], "big")) for data in sent]
+    assert vote == SettingsChange.from_json(
+        {**LATER, "gas_limit": 30_000_000, "fork": "osaka"}
+    )
 
 
-def test_no_hard_fork_is_taken_back(
+def test_hardfork_downgrade_proposal_is_rejected(
     sent: list[bytes],
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -222,15 +224,17 @@ def test_no_hard_fork_is_taken_back(
     assert run("propose", "--at", "50", "--hardfork", "prague") == 2
     assert mentions(capsys.readouterr().err, "osaka", "cannot go back")
     assert run("propose", "--at", "50", "--gas-limit", "60000000") == 0
-    assert Change.decode(int.from_bytes(sent[0][4:], "big")).fork_name == "osaka"
+    assert (
+        SettingsChange.decode(int.from_bytes(sent[0][4:], "big")).fork_name == "osaka"
+    )
 
 
-def test_the_list_tells_whom_a_proposed_fork_would_leave_behind(
+def test_list_shows_validators_that_a_proposed_hardfork_would_stop(
     sent: list[bytes],
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    osaka = Change.of_json({**LATER, "fork": "osaka"}).word
+    osaka = SettingsChange.from_json({**LATER, "fork": "osaka"}).storage_word
     rows = {**NEW, "0xdd": {"wire_version": 4}}
     show(monkeypatch, well(rows=rows), {osaka: ["0xaa"]})
     assert main(["changes", "list"]) == 0

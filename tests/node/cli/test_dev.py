@@ -16,7 +16,7 @@ from web3 import AsyncWeb3, Web3, WebSocketProvider
 from chandlery.common.commands import CommandError
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.cli.dev import add_fork_arguments, fork_settings
-from chandlery.node.devchain.accounts import MNEMONIC, derive_accounts
+from chandlery.node.devchain.accounts import DEFAULT_MNEMONIC, derive_accounts
 from chandlery.node.devchain.fork_settings import (
     ForkRefused,
     ForkSettings,
@@ -70,19 +70,21 @@ def w3(dev: DevProcess) -> Web3:
 
 
 @pytest.mark.slow
-def test_it_starts_with_the_arguments_that_ape_gives_anvil() -> None:
+def test_dev_chain_accepts_the_arguments_that_ape_passes_to_anvil() -> None:
     from eth_account import Account
 
     path = "m/44'/60'/1'/0"
     started = DevProcess(
-        *("--mnemonic", MNEMONIC, "--accounts", "2", "--derivation-path", path),
+        *("--mnemonic", DEFAULT_MNEMONIC, "--accounts", "2", "--derivation-path", path),
         *("--balance", "7", "--steps-tracing", "--block-base-fee-per-gas", "0"),
         *("--gas-price", "0", "--disable-block-gas-limit"),
     )
     try:
         eth = Web3(Web3.HTTPProvider(started.url)).eth
         Account.enable_unaudited_hdwallet_features()
-        second = Account.from_mnemonic(MNEMONIC, account_path=f"{path}/1").address
+        second = Account.from_mnemonic(
+            DEFAULT_MNEMONIC, account_path=f"{path}/1"
+        ).address
         assert eth.accounts[1:] == [second]
         sent = eth.send_transaction(
             {"from": second, "to": second, "gas": 10**12, "gasPrice": 0}
@@ -92,7 +94,7 @@ def test_it_starts_with_the_arguments_that_ape_gives_anvil() -> None:
         assert started.stop() == 0
 
 
-def test_it_prints_its_accounts_and_keys(dev: DevProcess) -> None:
+def test_dev_chain_prints_its_accounts_and_keys(dev: DevProcess) -> None:
     assert "(0) 0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266 (10000 ETH)" in dev.text
     assert all(key.secret.hex() in dev.text for key in derive_accounts())
     assert "Chain id:  31337" in dev.text
@@ -113,7 +115,7 @@ def test_a_contract_is_deployed_and_used_as_with_anvil(w3: Web3) -> None:
 
 
 @pytest.mark.slow
-def test_many_clients_at_once_never_stick(dev: DevProcess) -> None:
+def test_concurrent_clients_get_all_transactions_mined(dev: DevProcess) -> None:
     def send(at: int) -> int:
         client = Web3(Web3.HTTPProvider(dev.url))
         request: Any = {
@@ -129,7 +131,9 @@ def test_many_clients_at_once_never_stick(dev: DevProcess) -> None:
         assert sum(pool.map(send, range(CLIENTS))) == CLIENTS * EACH
 
 
-async def test_heads_come_over_the_websocket(dev: DevProcess, w3: Web3) -> None:
+async def test_new_heads_are_delivered_over_websocket(
+    dev: DevProcess, w3: Web3
+) -> None:
     async with AsyncWeb3(WebSocketProvider(dev.url.replace("http", "ws"))) as client:
         await client.eth.subscribe("newHeads")
         w3.provider.make_request("evm_mine", [])  # type: ignore[arg-type]
@@ -138,7 +142,7 @@ async def test_heads_come_over_the_websocket(dev: DevProcess, w3: Web3) -> None:
 
 
 @pytest.mark.slow
-def test_the_directory_keeps_the_chain(tmp_path: Path) -> None:
+def test_chain_persists_across_restarts_with_dir_option(tmp_path: Path) -> None:
     first = DevProcess("--dir", str(tmp_path / "chain"), "--chain-id", "77")
     client = Web3(Web3.HTTPProvider(first.url))
     payer, payee = client.eth.accounts[:2]
@@ -155,7 +159,7 @@ def test_the_directory_keeps_the_chain(tmp_path: Path) -> None:
     assert second.stop() == 0
 
 
-def test_a_real_network_has_the_same_accounts(tmp_path: Path) -> None:
+def test_validator_network_funds_the_same_dev_accounts(tmp_path: Path) -> None:
     plan = network_plan(2, 31_337)
     create_network(tmp_path / "net", plan)
     genesis = load_genesis(tmp_path / "net")
@@ -174,14 +178,14 @@ def test_a_real_network_has_the_same_accounts(tmp_path: Path) -> None:
         (["--code-size-limit", "200000"], "between 1 and 131072"),
     ],
 )
-def test_what_does_not_go_together_is_said(words: list[str], message: str) -> None:
+def test_conflicting_options_are_rejected(words: list[str], message: str) -> None:
     refused = called("dev", "--port", "0", *words)
     assert refused.returncode == 2
     assert message in refused.stderr
 
 
 @pytest.mark.slow
-def test_beyond_this_machine_it_makes_a_token_and_asks_for_it() -> None:
+def test_dev_chain_on_public_host_generates_and_requires_a_token() -> None:
     started = DevProcess("--host", "0.0.0.0", "--executor", "pyevm")
     try:
         url = started.url.replace("0.0.0.0", "127.0.0.1")
@@ -205,7 +209,7 @@ def parsed(*words: str) -> ForkSettings | None:
     return fork_settings(parser.parse_args(words))
 
 
-def test_the_names_are_those_of_anvil() -> None:
+def test_fork_options_have_the_same_names_as_in_anvil() -> None:
     words = f"--fork-url {URL} --fork-block-number 7 --retries 2 --timeout 9"
     more = "--fork-retry-backoff 3 --compute-units-per-second 4 --fork-chain-id 5"
     header = "X-Key: value"
@@ -236,14 +240,16 @@ def test_the_names_are_those_of_anvil() -> None:
         ("http://me:word@node.example:85@7", "http://me:word@node.example:85", 7),
     ],
 )
-def test_a_url_may_name_the_block(text: str, url: str, block: int | None) -> None:
+def test_fork_url_may_include_a_block_number(
+    text: str, url: str, block: int | None
+) -> None:
     assert parse_fork_url(text) == (url, block)
     found = parsed("--fork-url", text)
     assert found is not None
     assert (found.url, found.block) == (url, block)
 
 
-def test_what_belongs_to_a_fork_wants_one() -> None:
+def test_fork_options_require_fork_url() -> None:
     assert parsed() is None
     for word in ("--retries=1", "--fork-header=a: b", "--no-storage-caching"):
         with pytest.raises(CommandError, match="needs --fork-url"):
@@ -253,7 +259,7 @@ def test_what_belongs_to_a_fork_wants_one() -> None:
 
 
 @pytest.mark.parametrize("text", TEXTS.values(), ids=TEXTS)
-def test_a_secret_in_the_url_is_not_repeated(text: str) -> None:
+def test_secret_in_fork_url_is_not_printed(text: str) -> None:
     try:
         told = repr(parsed("--fork-url", text, "--fork-header", text))
     except ForkRefused as error:

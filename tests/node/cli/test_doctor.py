@@ -12,7 +12,7 @@ import pytest
 from chandlery.common.commands import CommandError
 from chandlery.node.cli.main import main
 from chandlery.node.cli.status import network_status
-from chandlery.node.networks.layout import NetworkPlan, NodePlace, create_network
+from chandlery.node.networks.layout import LocalNode, NetworkPlan, create_network
 from tests.common.wording import mentions
 from tests.node.app.statuses import changed, follower, well
 
@@ -54,7 +54,7 @@ def node() -> Iterator[Answering]:
 
 
 @pytest.fixture
-def places(tmp_path: Path, node: Answering) -> list[NodePlace]:
+def places(tmp_path: Path, node: Answering) -> list[LocalNode]:
     """Create two nodes, of which only the first responds."""
     settings = {"rpc.token": TOKEN}
     plan = NetworkPlan(2, rpc_port=0, p2p_port=0, accounts=1, settings=settings)
@@ -65,8 +65,8 @@ def places(tmp_path: Path, node: Answering) -> list[NodePlace]:
     return places
 
 
-def test_a_folder_of_a_network_is_examined_node_by_node(
-    places: list[NodePlace], node: Answering, capsys: pytest.CaptureFixture[str]
+def test_doctor_checks_each_node_of_a_network_directory(
+    places: list[LocalNode], node: Answering, capsys: pytest.CaptureFixture[str]
 ) -> None:
     address = "0x" + places[1].address.hex()
     node.status = changed(well(evidence=1), quorum=1)
@@ -82,7 +82,7 @@ def test_a_folder_of_a_network_is_examined_node_by_node(
     ("state", "advice"),
     [("dead", "restart node2"), ("paused", "resume node2"), ("running", "starting")],
 )
-def test_the_advice_for_a_silent_node_depends_on_its_process(
+def test_advice_for_unresponsive_node_depends_on_its_process_state(
     places, node, capsys, monkeypatch, state, advice
 ):
     listed = {"components": [{"name": "node2", "state": state}]}
@@ -94,8 +94,8 @@ def test_the_advice_for_a_silent_node_depends_on_its_process(
     assert advice in capsys.readouterr().out.splitlines()[0]
 
 
-def test_a_stopped_node_outside_a_local_network_is_started_alone(
-    places: list[NodePlace], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_doctor_suggests_start_command_for_a_standalone_node(
+    places: list[LocalNode], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["doctor", str(places[1].directory)]) == 1
     assert "chandlery network up" in capsys.readouterr().out
@@ -104,8 +104,8 @@ def test_a_stopped_node_outside_a_local_network_is_started_alone(
     assert f"chandlery start {alone}" in capsys.readouterr().out
 
 
-def test_a_healthy_follower_is_no_error(
-    places: list[NodePlace], node: Answering, capsys: pytest.CaptureFixture[str]
+def test_healthy_follower_exits_with_code_0(
+    places: list[LocalNode], node: Answering, capsys: pytest.CaptureFixture[str]
 ) -> None:
     node.status = follower()
     assert main(["doctor", str(places[0].directory), "--json"]) == 0
@@ -129,7 +129,7 @@ def test_an_unoptimized_python_is_a_remark_and_not_a_fault(
     assert ["unoptimized" in each for each in found] == ([] if is_optimized else [True])
 
 
-def test_an_address_does_as_well(
+def test_doctor_accepts_a_node_url(
     node: Answering,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -142,7 +142,7 @@ def test_an_address_does_as_well(
 
 
 @pytest.mark.parametrize("typed", ["{}/nowhere", "nett", "runs/nett/node1"])
-def test_a_folder_that_is_not_there_is_no_address(
+def test_missing_directory_is_not_treated_as_a_url(
     typed: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for command in ("doctor", "status"):
@@ -158,6 +158,8 @@ def test_a_folder_that_is_not_there_is_no_address(
         (None, "does not understand"),
     ],
 )
-def test_what_is_no_node_of_a_network_is_told_so(status: Any, words: str) -> None:
+def test_endpoint_that_is_not_a_network_node_is_reported(
+    status: Any, words: str
+) -> None:
     with pytest.raises(CommandError, match=words):
         network_status(status, "http://127.0.0.1:8545")

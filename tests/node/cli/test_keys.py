@@ -20,7 +20,7 @@ def settings(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("text", [KEY, f"0x{KEY}\n", f"\ufeff{KEY.upper()}\r\n"])
-def test_a_raw_key_is_imported_as_it_was_saved(
+def test_raw_key_is_imported_from_common_text_formats(
     text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     source, made = tmp_path / "raw.txt", tmp_path / "key.json"
@@ -30,7 +30,7 @@ def test_a_raw_key_is_imported_as_it_was_saved(
     assert capsys.readouterr().out.split() == [ADDRESS, ADDRESS]
 
 
-def test_what_is_no_key_is_refused_in_a_sentence(
+def test_malformed_raw_key_is_rejected_without_echoing_it(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     source = tmp_path / "raw.txt"
@@ -41,7 +41,7 @@ def test_what_is_no_key_is_refused_in_a_sentence(
     assert KEY[8:24] not in said
 
 
-def test_an_address_is_shown_with_a_warning_that_others_can_read_the_file(
+def test_keys_show_warns_when_key_file_is_world_readable(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     made = tmp_path / "key.json"
@@ -53,7 +53,7 @@ def test_an_address_is_shown_with_a_warning_that_others_can_read_the_file(
     assert f"chmod 600 {made}" in told.err
 
 
-def test_a_file_that_exists_is_kept(
+def test_keys_new_does_not_overwrite_an_existing_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     made = tmp_path / "key.json"
@@ -63,7 +63,7 @@ def test_a_file_that_exists_is_kept(
     assert made.read_text() == "mine"
 
 
-def test_without_a_terminal_nobody_is_asked(
+def test_password_prompt_fails_without_a_terminal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("CHANDLERY_PASSWORD")
@@ -79,7 +79,7 @@ def test_without_a_terminal_nobody_is_asked(
     assert mentions(ended.stderr, "no terminal", "CHANDLERY_PASSWORD")
 
 
-def test_a_slip_of_the_finger_writes_nothing(
+def test_mismatched_password_confirmation_writes_no_key(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.common.processes.control import ControlServer, socket_in
+from chandlery.common.processes.control import ControlServer, control_socket_path
 from chandlery.node.cli.dev import read_mnemonic
 from chandlery.node.cli.main import main
 from chandlery.node.networks.layout import NetworkPlan, create_network
@@ -44,7 +44,7 @@ def refused(capsys: pytest.CaptureFixture[str], *words: object) -> str:
         ("--rpc-port 8545 --p2p-port 8547", "only 2 apart"),
     ],
 )
-def test_a_network_is_not_made_with_numbers_out_of_bounds(
+def test_init_rejects_out_of_range_options(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], words: str, said: str
 ) -> None:
     assert said in refused(capsys, "init", tmp_path / "net", *words.split())
@@ -54,7 +54,7 @@ def test_a_network_is_not_made_with_numbers_out_of_bounds(
 @pytest.mark.parametrize(
     "words", ["--validators 7", "--chain-id 5", "--rpc-port 9", "--zero-base-fee"]
 )
-def test_a_network_that_is_there_is_not_started_as_another(
+def test_network_up_rejects_options_that_differ_from_existing_network(
     network: Path, capsys: pytest.CaptureFixture[str], words: str
 ) -> None:
     said = refused(capsys, "network", "up", network, *words.split())
@@ -75,7 +75,7 @@ def supervised(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]
         return {"components": rows}
 
     async def serve() -> None:
-        server = ControlServer(socket_in(tmp_path), answer)
+        server = ControlServer(control_socket_path(tmp_path), answer)
         await server.open()
         ready.set()
         await asyncio.to_thread(over.wait)
@@ -90,7 +90,7 @@ def supervised(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]
     thread.join()
 
 
-def test_a_fault_on_nothing_known_names_the_nearest(
+def test_fault_on_unknown_node_suggests_the_closest_name(
     supervised: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     said = refused(capsys, "fault", supervised, "kill", "nod2")
@@ -98,7 +98,7 @@ def test_a_fault_on_nothing_known_names_the_nearest(
     assert main(["fault", str(supervised), "kill", "node2"]) == 0
 
 
-def test_what_is_dead_is_not_said_to_be_paused(
+def test_pausing_a_dead_node_fails(
     supervised: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["fault", str(supervised), "pause", "node1"]) == 1
@@ -114,13 +114,13 @@ def test_what_is_dead_is_not_said_to_be_paused(
         ("--validators 2 --gas-limit 50000000", "--gas-limit is for the dev chain"),
     ],
 )
-def test_a_dev_chain_is_not_started_with_numbers_out_of_bounds(
+def test_dev_rejects_out_of_range_options(
     capsys: pytest.CaptureFixture[str], words: str, said: str
 ) -> None:
     assert said in refused(capsys, "dev", *words.split())
 
 
-def test_a_misspelt_word_of_a_mnemonic_is_told_and_not_repeated(
+def test_misspelt_mnemonic_word_is_reported_by_position_only(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     phrase = " ".join([*WORDS, "jnuk"])

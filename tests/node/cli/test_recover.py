@@ -22,7 +22,7 @@ def recover(node: str, *words: str) -> int:
     return main(["recover", node, "--i-understand", *words])
 
 
-def test_one_of_four_leaves_the_next_block_to_the_others(
+def test_recovered_validator_of_four_signs_only_above_next_block(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     nodes = network(tmp_path, 4, 1)
@@ -30,7 +30,7 @@ def test_one_of_four_leaves_the_next_block_to_the_others(
     assert "only above height 1" in capsys.readouterr().out
 
 
-def test_two_of_four_cannot_both_leave_it_to_the_others(
+def test_recovering_two_of_four_validators_requires_explicit_height(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     nodes = network(tmp_path, 4, 1, 2)
@@ -40,7 +40,7 @@ def test_two_of_four_cannot_both_leave_it_to_the_others(
     assert recover(nodes[1], "--above", "0") == recover(nodes[2], "--above", "0") == 0
 
 
-def test_one_that_was_recovered_counts_until_it_signs_again(
+def test_recovered_validator_counts_as_unavailable_until_it_signs(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     nodes = network(tmp_path, 4, 1)
@@ -54,20 +54,24 @@ def test_one_that_was_recovered_counts_until_it_signs_again(
     ("validators", "above", "code"),
     [(1, 0, 0), (1, 1, 3), (2, 0, 0), (2, 1, 3), (2, 2, 3)],
 )
-def test_a_needed_validator_is_not_silenced_for_long(
+def test_recover_rejects_far_height_for_validator_needed_for_quorum(
     tmp_path: Path, validators: int, above: int, code: int
 ) -> None:
     nodes = network(tmp_path, validators, 0)
     assert recover(nodes[0], "--above", str(above)) == code
 
 
-def test_a_validator_on_another_machine_may_be_one_block_ahead(tmp_path: Path) -> None:
+def test_recover_allows_next_height_if_another_validator_is_remote(
+    tmp_path: Path,
+) -> None:
     nodes = network(tmp_path, 2, 0)
     Path(nodes[1]).rename(tmp_path / "elsewhere")
     assert recover(nodes[0], "--above", "1") == 0
 
 
-def test_a_height_that_no_node_has_is_refused_without_a_quorum(tmp_path: Path) -> None:
+def test_recover_rejects_unreached_height_when_quorum_is_missing(
+    tmp_path: Path,
+) -> None:
     nodes = network(tmp_path, 4, 0, 1)
     assert recover(nodes[0], "--above", "5") == 3
 

@@ -27,7 +27,7 @@ def _parsed(
     return parser.parse_args(words)
 
 
-def test_a_seed_shows_its_schedule_and_verdict(
+def test_simulate_prints_fault_schedule_and_result_for_a_seed(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert simulate.run(parsed("--seed", "5")) == 0
@@ -36,7 +36,9 @@ def test_a_seed_shows_its_schedule_and_verdict(
     assert " s  " in printed
 
 
-def test_json_names_every_seed(capsys: pytest.CaptureFixture[str]) -> None:
+def test_simulate_json_lists_the_outcome_of_every_seed(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     words = ("--seed", "5", "--count", "2", "--size", "4", "--json")
     assert simulate.run(parsed(*words)) == 0
     outcomes = json.loads(capsys.readouterr().out)
@@ -45,7 +47,7 @@ def test_json_names_every_seed(capsys: pytest.CaptureFixture[str]) -> None:
     assert all(outcome["validators"] == 4 for outcome in outcomes)
 
 
-def test_a_log_can_be_stepped_through(
+def test_replay_steps_through_a_simulation_log(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     log = str(tmp_path / "run.log")
@@ -56,11 +58,11 @@ def test_a_log_can_be_stepped_through(
     assert len(lines) == 3
     assert all(line.split()[1] == "B" for line in lines)
     assert "PeerConnected at_ms=" in lines[0]
-    everything = [text for _, text in simulate.steps(log, None)]
+    everything = [text for _, text in simulate.format_steps(log, None)]
     assert any("-> all COMMIT" in text for text in everything)
 
 
-def test_a_host_or_a_fault_that_is_not_there_is_refused(tmp_path: Path) -> None:
+def test_unknown_host_or_fault_index_is_rejected(tmp_path: Path) -> None:
     log = tmp_path / "run.log"
     log.write_text('{"host": "A", "entry": {"type": "PeerConnected"}}\n')
     for words, said in (
@@ -74,7 +76,7 @@ def test_a_host_or_a_fault_that_is_not_there_is_refused(tmp_path: Path) -> None:
         simulate.run(parsed("--seed", "5", "--keep", "0,99"))
 
 
-def test_nonsense_is_refused_with_what_to_do(tmp_path: Path) -> None:
+def test_invalid_log_or_option_is_rejected_with_advice(tmp_path: Path) -> None:
     path = tmp_path / "nonsense"
     path.write_text("no log\n")
     with pytest.raises(CommandError, match="simulate --seed N --log FILE"):

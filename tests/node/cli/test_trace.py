@@ -42,7 +42,7 @@ def run(transaction: str, url: str, *words: str) -> int:
     return trace.run(parser.parse_args([transaction, "--url", url, *words]))
 
 
-def test_a_call_has_names_events_and_gas_and_no_colour_in_a_pipe(
+def test_piped_trace_shows_names_events_and_gas_without_colour(
     chain: InProcessChain, box: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     sent = chain.request("eth_sendTransaction", {"to": box, "data": f"{SET}{7:064x}"})
@@ -56,7 +56,7 @@ def test_a_call_has_names_events_and_gas_and_no_colour_in_a_pipe(
     assert "\033" not in found
 
 
-def test_a_failure_has_its_reason_and_line_and_colours_on_a_terminal(
+def test_failed_trace_shows_reason_and_source_line_in_colour(
     chain: InProcessChain,
     box: str,
     capsys: pytest.CaptureFixture[str],
@@ -74,7 +74,7 @@ def test_a_failure_has_its_reason_and_line_and_colours_on_a_terminal(
     assert "src/Box.sol:20 revert TooLarge(newValue, limit);" in found
 
 
-def test_json_is_what_the_node_said(
+def test_json_option_prints_the_raw_trace(
     chain: InProcessChain, box: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     sent = chain.request("eth_sendTransaction", {"to": box, "data": f"{SET}{7:064x}"})
@@ -82,7 +82,7 @@ def test_json_is_what_the_node_said(
     assert json.loads(capsys.readouterr().out)["to"] == box
 
 
-def test_what_cannot_be_traced_is_told_with_what_to_do(chain: InProcessChain) -> None:
+def test_untraceable_transaction_is_reported_with_advice(chain: InProcessChain) -> None:
     with pytest.raises(CommandError, match="64 hexadecimal digits"):
         run("0x12", chain.serve())
     with pytest.raises(CommandError, match=r"no such transaction.*--url"):
@@ -128,7 +128,7 @@ class Untraced(BaseHTTPRequestHandler):
         """Suppress the request log."""
 
 
-def test_of_a_node_without_traces_it_says_which_one_to_ask() -> None:
+def test_node_without_tracing_gives_hint_to_use_an_archive_node() -> None:
     with HTTPServer(("127.0.0.1", 0), Untraced) as server:
         Thread(target=server.serve_forever, daemon=True).start()
         try:

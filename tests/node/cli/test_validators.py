@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.common.jsonrpc import NoAnswer
+from chandlery.common.jsonrpc import NoResponseError
 from chandlery.node.cli import validators
 from chandlery.node.cli.main import main
 from chandlery.node.networks import voting
@@ -39,7 +39,7 @@ def status(height: int, reached: int, others: int = 4) -> dict[str, Any]:
         (status(99, 3), ""),
     ],
 )
-def test_accepting_is_refused_while_it_could_stop_the_chain(
+def test_validators_accept_is_refused_if_it_could_halt_the_chain(
     node: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -51,7 +51,7 @@ def test_accepting_is_refused_while_it_could_stop_the_chain(
         if url == THERE:
             return status(100, 4)
         if own is None:
-            raise NoAnswer("nobody is there")
+            raise NoResponseError("nobody is there")
         return own
 
     def send(arguments: argparse.Namespace) -> int:
@@ -75,22 +75,22 @@ def test_accepting_is_refused_while_it_could_stop_the_chain(
 
 
 def test_waiting_for_a_receipt_survives_a_restart_of_the_node(monkeypatch) -> None:
-    answers = [{"status": "0x1"}, None, NoAnswer("connection refused")]
+    answers = [{"status": "0x1"}, None, NoResponseError("connection refused")]
 
     def answer(*_: object) -> object:
-        if isinstance(found := answers.pop(), NoAnswer):
+        if isinstance(found := answers.pop(), NoResponseError):
             raise found
         return found
 
     monkeypatch.setattr(voting, "call", answer)
-    assert voting._wait(THERE, "0x01", {}) == {"status": "0x1"}
+    assert voting._wait_for_receipt(THERE, "0x01", {}) == {"status": "0x1"}
 
 
 VOTED, STRANGER = "0x" + "12" * 20, "0x" + "34" * 20
 
 
 @pytest.mark.parametrize("others", [[], [STRANGER]])
-def test_a_mistaken_candidate_goes_once_nobody_else_votes_for_it(
+def test_candidate_is_dropped_only_if_no_other_validator_votes_for_it(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -110,8 +110,8 @@ def test_a_mistaken_candidate_goes_once_nobody_else_votes_for_it(
         return {"blockNumber": "0x7"}
 
     monkeypatch.setattr(validators, "call", lambda *_, **__: [])
-    monkeypatch.setattr(validators, "Ballots", Votes)
-    monkeypatch.setattr(validators, "send", send)
+    monkeypatch.setattr(validators, "VoteReader", Votes)
+    monkeypatch.setattr(validators, "send_as_node", send)
     words = ["validators", "drop", VOTED, "--node", str(tmp_path / "me")]
     assert main([*words, "--rpc", THERE]) == (2 if others else 0)
     if others:

@@ -38,7 +38,7 @@ def verify(capsys: pytest.CaptureFixture[str], *words: object) -> tuple[int, str
     return code, captured.out + captured.err
 
 
-def test_a_receipt_that_holds_tells_the_story(
+def test_valid_receipt_prints_the_order_history(
     files: tuple[Path, Path], capsys: pytest.CaptureFixture[str]
 ) -> None:
     receipt, genesis = files
@@ -51,7 +51,7 @@ def test_a_receipt_that_holds_tells_the_story(
     assert "after its last event" in said
 
 
-def test_the_verdict_as_json(
+def test_json_option_reports_valid_and_invalid_receipts(
     files: tuple[Path, Path], capsys: pytest.CaptureFixture[str]
 ) -> None:
     receipt, genesis = files
@@ -67,7 +67,7 @@ def test_the_verdict_as_json(
     assert "'buyer'" in verdict["reason"]
 
 
-def test_a_receipt_of_another_shop_is_refused_where_the_shop_is_known(
+def test_receipt_for_another_shop_is_invalid_with_shop_option(
     files: tuple[Path, Path], capsys: pytest.CaptureFixture[str]
 ) -> None:
     receipt, genesis = files
@@ -79,7 +79,7 @@ def test_a_receipt_of_another_shop_is_refused_where_the_shop_is_known(
 
 
 @pytest.mark.parametrize("shop", ["0x12", f"0x{SHOP.hex()[:-1]}", "the candle shop"])
-def test_a_shop_that_is_no_address_is_no_verdict(
+def test_malformed_shop_address_exits_with_code_2(
     files: tuple[Path, Path], capsys: pytest.CaptureFixture[str], shop: str
 ) -> None:
     receipt, genesis = files
@@ -101,7 +101,7 @@ def test_a_shop_that_is_no_address_is_no_verdict(
         (None, 2, ("cannot read",)),
     ],
 )
-def test_what_is_no_receipt_is_said(
+def test_missing_or_malformed_receipt_file_is_reported(
     files: tuple[Path, Path],
     capsys: pytest.CaptureFixture[str],
     text: str | None,
@@ -117,7 +117,7 @@ def test_what_is_no_receipt_is_said(
     assert mentions(said, *words)
 
 
-def test_a_chain_that_went_on_without_a_quorum_counts_once_its_record_is_accepted(
+def test_receipt_from_continued_chain_needs_continued_option(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     chain = continued_chain()

@@ -29,15 +29,17 @@ def is_compiled_after(statement: str = "") -> bool:
     return told == b"True\n"
 
 
-def test_a_process_that_asks_gets_it_unless_the_switch_is_set(place, monkeypatch):
+def test_compiled_modules_load_unless_disabled_by_environment(place, monkeypatch):
     assert is_compiled_after()
-    monkeypatch.setenv(loading.SWITCH, "1")
+    monkeypatch.setenv(loading.INTERPRETED_ENV_VAR, "1")
     assert not is_compiled_after()
 
 
 @pytest.mark.parametrize("switch", ["", "1"])
-def test_a_node_tells_how_it_runs(place, tmp_path, monkeypatch, switch):
-    monkeypatch.setenv(loading.SWITCH, switch)
+def test_node_reports_whether_it_is_compiled_or_interpreted(
+    place, tmp_path, monkeypatch, switch
+):
+    monkeypatch.setenv(loading.INTERPRETED_ENV_VAR, switch)
 
     async def software() -> str:
         launcher = Launcher("validators-1", tmp_path)
@@ -49,15 +51,15 @@ def test_a_node_tells_how_it_runs(place, tmp_path, monkeypatch, switch):
     assert asyncio.run(software()) == ("interpreted" if switch else "compiled")
 
 
-def test_compiled_modules_never_join_interpreted_ones(place):
+def test_compiled_modules_are_not_loaded_after_an_interpreted_import(place):
     assert not is_compiled_after("import chandlery.common.timing")
 
 
-def test_the_sources_run_where_the_compiler_was_removed(place):
+def test_falls_back_to_sources_without_mypy_extensions(place):
     assert not is_compiled_after("import sys; sys.modules['mypy_extensions'] = None")
 
 
-def test_a_program_that_calls_a_command_keeps_the_sources(place):
+def test_calling_cli_main_from_python_does_not_load_compiled_modules(place):
     call = 'from chandlery.node.cli.main import main; main(["simulate", "--seed", "7"])'
     told = subprocess.check_output([sys.executable, "-P", "-c", ASK.format(call)])
     assert told.endswith(b"\nFalse\n")
@@ -65,8 +67,10 @@ def test_a_program_that_calls_a_command_keeps_the_sources(place):
 
 @pytest.mark.parametrize("name", [loading.LIBRARY, loading.MODULES[-1]])
 @pytest.mark.parametrize("harm", ["missing", "cut", "changed"])
-def test_the_sources_run_in_place_of_damaged_files(place, tmp_path, name, harm):
-    file = loading.file_of(name, shutil.copytree(place, tmp_path / place.name))
+def test_falls_back_to_sources_when_compiled_files_are_damaged(
+    place, tmp_path, name, harm
+):
+    file = loading.extension_path(name, shutil.copytree(place, tmp_path / place.name))
     whole = file.read_bytes()
     file.unlink()
     if harm != "missing":
@@ -74,17 +78,17 @@ def test_the_sources_run_in_place_of_damaged_files(place, tmp_path, name, harm):
     assert not is_compiled_after(f"loading.FOLDER = Path({str(tmp_path)!r})")
 
 
-def test_any_change_of_a_source_or_of_python_leads_elsewhere(monkeypatch):
+def test_build_directory_changes_with_any_source_or_python_version(monkeypatch):
     files = loading.sources()
     names = [module.partition(".")[2].replace(".", "/") for module in loading.MODULES]
     names += ["node/transport/limits", "node/compiled/preparing"]
     changed = [files | {f"{name}.py": files[f"{name}.py"] + b"#"} for name in names]
-    places = {loading.place_of(each) for each in (files, *changed)}
+    places = {loading.build_directory(each) for each in (files, *changed)}
     monkeypatch.setattr(sys, "version", "3.99.0")
-    assert len({*places, loading.place_of(files)}) == len(names) + 2
+    assert len({*places, loading.build_directory(files)}) == len(names) + 2
 
 
-def test_what_is_compiled_is_not_compiled_again(place, monkeypatch, capsys):
+def test_up_to_date_build_is_not_recompiled(place, monkeypatch, capsys):
     monkeypatch.setenv("CC", "no-compiler")
     assert (main(["compile", "--quiet"]), main(["compile"])) == (0, 0)
     assert capsys.readouterr().out == f"the node is compiled, in {place}\n"
@@ -99,7 +103,9 @@ def test_what_is_compiled_is_not_compiled_again(place, monkeypatch, capsys):
         (lambda m: m.setattr(building, "version", lambda _: "1.18"), "not tested"),
     ],
 )
-def test_what_is_missing_is_named(tmp_path: Path, monkeypatch, capsys, lack, why):
+def test_compile_reports_the_missing_build_requirement(
+    tmp_path: Path, monkeypatch, capsys, lack, why
+):
     monkeypatch.setattr(loading, "FOLDER", tmp_path)
     monkeypatch.setenv("CC", "true")
     lack(monkeypatch)
@@ -107,9 +113,11 @@ def test_what_is_missing_is_named(tmp_path: Path, monkeypatch, capsys, lack, why
     assert why in capsys.readouterr().err
 
 
-def test_a_build_that_fails_says_why_and_leaves_nothing(place, tmp_path):
+def test_failed_build_reports_the_error_and_leaves_no_files(place, tmp_path):
     files = loading.sources()
     files["common/timing.py"] += b"WRONG: int = ''\n"
-    with pytest.raises(building.NotCompiled, match=r"timing\.py:\d+: error: Incompat"):
+    with pytest.raises(
+        building.CompilationFailed, match=r"timing\.py:\d+: error: Incompat"
+    ):
         building.build(files, tmp_path / place.name, print)
     assert list(tmp_path.iterdir()) == []

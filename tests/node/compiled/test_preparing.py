@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from chandlery.node.compiled.loading import MODULES, sources
-from chandlery.node.compiled.preparing import SUBCLASSED, prepared
+from chandlery.node.compiled.preparing import SUBCLASSED_CLASSES, rewrite_for_mypyc
 
 SOURCE = '''"""A module."""
 
@@ -42,18 +42,18 @@ async def divided(amount: int, by: int) -> int:
 
 def module() -> dict[str, Any]:
     names: dict[str, Any] = {"__name__": __name__}
-    exec(prepared(SOURCE, "teller.py"), names)
+    exec(rewrite_for_mypyc(SOURCE, "teller.py"), names)
     return names
 
 
 @pytest.mark.parametrize("name", MODULES)
-def test_mypyc_meets_no_coroutine(name: str) -> None:
+def test_prepared_source_contains_no_async_def_or_await(name: str) -> None:
     source = inspect.getsource(import_module(name))
-    kinds = {type(item) for item in ast.walk(ast.parse(prepared(source, "")))}
+    kinds = {type(item) for item in ast.walk(ast.parse(rewrite_for_mypyc(source, "")))}
     assert not kinds & {ast.AsyncFunctionDef, ast.Await}
 
 
-async def test_coroutines_get_their_arguments_and_defaults() -> None:
+async def test_prepared_coroutines_keep_their_arguments_and_defaults() -> None:
     teller = module()["Teller"]()
     sharing = teller.share(10)
     assert inspect.iscoroutine(sharing)
@@ -72,7 +72,7 @@ async def test_tracebacks_name_the_lines_of_the_source() -> None:
 
 
 @pytest.mark.slow
-def test_compiled_classes_have_no_other_interpreted_subclasses() -> None:
+def test_only_listed_compiled_classes_have_interpreted_subclasses() -> None:
     """An interpreted subclass would fail only when it is first instantiated."""
     structs, bases = set(), set()
     for name, text in sources().items():
@@ -83,18 +83,18 @@ def test_compiled_classes_have_no_other_interpreted_subclasses() -> None:
                 bases |= own - {other.name for other in classes}
             elif item.decorator_list or own <= {"Generic"}:
                 structs.add(item.name)
-    assert structs & bases == set(SUBCLASSED)
+    assert structs & bases == set(SUBCLASSED_CLASSES)
 
 
-def test_tables_are_final_and_limits_are_not() -> None:
+def test_constant_tables_are_marked_final_but_numeric_limits_are_not() -> None:
     text = 'KINDS = (1, 2)\nMOST = 1_000\nT = TypeVar("T")'
-    assert prepared(f'"""A module."""\n\n{text}\n', "").splitlines()[2:5] == [
+    assert rewrite_for_mypyc(f'"""A module."""\n\n{text}\n', "").splitlines()[2:5] == [
         "KINDS: typing.Final = (1, 2)",
         *text.splitlines()[1:],
     ]
 
 
-def test_a_dataclass_stays_a_value() -> None:
+def test_prepared_dataclass_keeps_equality_hash_and_replace() -> None:
     box = module()["Box"]
     assert len({box("wax"), box(content="wax", count=1), box("wax", 2)}) == 2
     assert dataclasses.replace(box("wax"), count=2) == box("wax", 2)
@@ -114,6 +114,8 @@ def test_a_dataclass_stays_a_value() -> None:
         ("x = 1\nclass A(Exception): ...", "line 3 is not empty"),
     ],
 )
-def test_what_would_change_its_meaning_is_refused(text: str, why: str) -> None:
+def test_source_that_would_change_meaning_when_compiled_is_rejected(
+    text: str, why: str
+) -> None:
     with pytest.raises(ValueError, match=why):
-        prepared(f'"""A module."""\n\n{text}\n', "")
+        rewrite_for_mypyc(f'"""A module."""\n\n{text}\n', "")

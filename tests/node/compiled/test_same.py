@@ -25,7 +25,7 @@ for module in map(importlib.import_module, loading.MODULES):
             fields = [(f.name, f.init, f.compare) for f in dataclasses.fields(kind)]
             print(name, fields, kind.__hash__ is None, kind.__eq__ is object.__eq__)
 """
-PATCHING = ("a_search_in_vain_is_not_made_again", "on_macos_the_drive_itself")
+PATCHING = ("failed_eviction_search_is_not_repeated", "sync_uses_f_fullfsync_on_macos")
 """Tests that patch a function or the platform, which compiled code binds early."""
 
 
@@ -35,7 +35,7 @@ def both(*arguments: str) -> list[str]:
     for switch in ("", "1"):
         ended = subprocess.run(
             [sys.executable, "-P", "-v", *arguments],
-            env=os.environ | {loading.SWITCH: switch},
+            env=os.environ | {loading.INTERPRETED_ENV_VAR: switch},
             capture_output=True,
             text=True,
             check=True,
@@ -47,7 +47,7 @@ def both(*arguments: str) -> list[str]:
 
 
 @pytest.mark.parametrize("count", [8, pytest.param(100, marks=pytest.mark.long)])
-def test_seeds_give_the_same_logs(count: int) -> None:
+def test_compiled_and_interpreted_simulations_give_the_same_logs(count: int) -> None:
     words = f"-m chandlery simulate --seed 100001 --count {count} --json".split()
     compiled, interpreted = (
         [outcome | {"cpu_s": 0} for outcome in json.loads(told)]
@@ -57,7 +57,7 @@ def test_seeds_give_the_same_logs(count: int) -> None:
     assert compiled == interpreted
 
 
-def test_dataclasses_have_the_same_fields() -> None:
+def test_compiled_and_interpreted_dataclasses_have_the_same_fields() -> None:
     compiled, interpreted = both("-c", FIELDS)
     assert "Signed [('payload', True, True)" in compiled
     assert compiled.splitlines() == interpreted.splitlines()
@@ -74,7 +74,7 @@ def test_dataclasses_have_the_same_fields() -> None:
         *(pytest.param(p, marks=pytest.mark.long) for p in ("app", "execution", "rpc")),
     ],
 )
-def test_the_tests_of_its_modules_pass(parts: str, tmp_path: Path) -> None:
+def test_unit_tests_pass_against_compiled_modules(parts: str, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.node.compiled.suite", "-q"]
     command += ["-p", "no:cacheprovider", f"--basetemp={tmp_path}/inner"]
     command += ["-k", f"not ({' or '.join(PATCHING)})"]

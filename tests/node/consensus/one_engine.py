@@ -10,7 +10,7 @@ signed per height, round and kind, even across `restart`.
 
 from dataclasses import replace
 
-from chandlery.node.chain.block import Header, prev_randao_of
+from chandlery.node.chain.block import Header, derive_prev_randao
 from chandlery.node.chain.validators import (
     CommitCertificate,
     MessageCode,
@@ -91,7 +91,7 @@ def name_of(address: Address) -> str:
 
 
 def validators(names: str = "ABCD") -> ValidatorSet:
-    return ValidatorSet.of([who(name) for name in names])
+    return ValidatorSet.from_addresses([who(name) for name in names])
 
 
 class HashSigner:
@@ -107,7 +107,7 @@ class HashSigner:
 class HashVerifier:
     """A verifier for the signatures of HashSigner."""
 
-    def recover(self, digest: Hash32, signature: bytes) -> Address:
+    def recover_senders(self, digest: Hash32, signature: bytes) -> Address:
         author = Address(signature[:20])
         if HashSigner(author).sign(digest) != signature:
             raise SignatureError("not a signature of this digest")
@@ -130,7 +130,7 @@ def make_header(parent: Header | None, coinbase: Address, tag: str = "") -> Head
         gas_used=0,
         timestamp=1_700_000_000 + number,
         extra_data=bytes(32),
-        prev_randao=prev_randao_of(parent_hash, number),
+        prev_randao=derive_prev_randao(parent_hash, number),
         base_fee_per_gas=7,
     )
 

@@ -36,14 +36,16 @@ def bound_ms(cluster: Cluster) -> int:
     timeouts plus one block time.
     """
     cap_ms = CONFIG.timeout_ms(64)
-    return (cluster.set.faulty_max + 1) * cap_ms + BLOCK_MS
+    return (cluster.set.max_faulty + 1) * cap_ms + BLOCK_MS
 
 
 @pytest.mark.parametrize("names", ["ABCD", "ABCDEFG"])
 @given(seed=SEEDS)
 @settings(max_examples=40)
 @pytest.mark.slow
-def test_engines_agree_through_loss_disorder_and_crashes(names: str, seed: int) -> None:
+def test_engines_agree_despite_message_loss_reordering_and_crashes(
+    names: str, seed: int
+) -> None:
     cluster = Cluster(names, seed)
     cluster.chaos(steps=600)
     assert cluster.heal() <= bound_ms(cluster)
@@ -54,7 +56,7 @@ def test_engines_agree_through_loss_disorder_and_crashes(names: str, seed: int) 
 )
 @given(seed=SEEDS)
 @settings(max_examples=30)
-def test_engines_agree_although_f_validators_run_twice(
+def test_engines_agree_when_f_validator_keys_run_on_two_hosts(
     names: str, twins: str, seed: int
 ) -> None:
     """A key used on two hosts with separate logs can sign conflicting messages."""
@@ -66,7 +68,7 @@ def test_engines_agree_although_f_validators_run_twice(
 @pytest.mark.parametrize(("names", "dead"), [("ABCD", "B"), ("ABCDEFG", "AF")])
 @given(seed=SEEDS)
 @settings(max_examples=30)
-def test_f_dead_validators_do_not_stop_the_others(
+def test_chain_progresses_with_f_validators_down(
     names: str, dead: str, seed: int
 ) -> None:
     cluster = Cluster(names, seed)
@@ -76,7 +78,7 @@ def test_f_dead_validators_do_not_stop_the_others(
 
 @given(seed=SEEDS, names=st.sampled_from(["A", "AB", "ABC", "ABCDE", "ABCDEF"]))
 @settings(max_examples=40)
-def test_sets_of_any_size_agree(names: str, seed: int) -> None:
+def test_validator_sets_of_any_size_reach_agreement(names: str, seed: int) -> None:
     cluster = Cluster(names, seed)
     cluster.chaos(steps=400)
     assert cluster.heal() <= bound_ms(cluster)
@@ -84,7 +86,7 @@ def test_sets_of_any_size_agree(names: str, seed: int) -> None:
 
 @given(seed=SEEDS)
 @settings(max_examples=20)
-def test_a_schedule_is_the_same_every_time(seed: int) -> None:
+def test_random_schedule_is_deterministic_for_a_seed(seed: int) -> None:
     finals = []
     for _ in range(2):
         cluster = Cluster("ABCD", seed)
@@ -104,7 +106,7 @@ print(len(cluster.final), hashlib.sha256(text.encode()).hexdigest())
 
 
 @pytest.mark.slow
-def test_a_schedule_does_not_depend_on_the_order_of_hashing() -> None:
+def test_random_schedule_does_not_depend_on_python_hash_seed() -> None:
     outputs = [
         subprocess.run(
             [sys.executable, "-c", HASHED],
@@ -151,7 +153,7 @@ def outage(alive: str, duration_ms: int) -> Cluster:
 
 
 @pytest.mark.slow
-def test_validators_spread_over_rounds_meet_within_the_bound_of_capped_timers() -> None:
+def test_validators_in_different_rounds_converge_within_two_max_timeouts() -> None:
     """Pitfall: validators wait in different rounds, one of them for 4096 s.
 
     A waits alone for an hour. B and then C return in much lower rounds, so the f+1 rule
@@ -169,7 +171,7 @@ def test_validators_spread_over_rounds_meet_within_the_bound_of_capped_timers() 
 
 
 @pytest.mark.slow
-def test_recovery_takes_base_timers_however_long_the_outage_was() -> None:
+def test_recovery_time_does_not_grow_with_outage_length() -> None:
     """Recovery takes under 5 s by default, although round timeouts have reached
     16 s.
     """
@@ -182,7 +184,7 @@ def test_recovery_takes_base_timers_however_long_the_outage_was() -> None:
             assert cluster.now_ms - returned_ms < 2.5 * CONFIG.round_timeout_ms
 
 
-def test_a_capped_timer_never_overflows_into_a_storm_of_round_changes() -> None:
+def test_round_timeout_does_not_overflow_at_huge_round_numbers() -> None:
     stage = Stage("B").start()
     for _ in range(200):
         stage.fire(TimerKind.ROUND)
@@ -194,13 +196,13 @@ def test_a_capped_timer_never_overflows_into_a_storm_of_round_changes() -> None:
 @pytest.mark.slow
 def test_an_hour_without_quorum_sends_a_bounded_number_of_messages() -> None:
     cluster = outage("AB", 3_600_000)
-    resent = 3_600_000 // replace(CONFIG).resend_ms
+    resent = 3_600_000 // replace(CONFIG).resend_interval_ms
     assert len(cluster.signed) < 2 * (3_600_000 // CAP_MS + 10)
     assert cluster.sent < 6 * (resent + 3_600_000 // CAP_MS + 10)
 
 
 @pytest.mark.slow
-def test_unbounded_rounds_do_not_eat_memory() -> None:
+def test_engine_memory_does_not_grow_with_round_count() -> None:
     """An engine holds no more objects after many round changes than before."""
     stage = Stage("A").start()
     sizes = []
@@ -240,7 +242,7 @@ def held_objects(stage: Stage) -> int:
     return len(seen)
 
 
-def test_proposals_of_endless_rounds_are_not_all_remembered() -> None:
+def test_number_of_remembered_proposals_is_bounded_across_rounds() -> None:
     stage = Stage("D").begin()
     for round_ in range(1, 80):
         proposer = peers("ABCD")[round_ % 4]
@@ -255,18 +257,18 @@ def test_proposals_of_endless_rounds_are_not_all_remembered() -> None:
     assert len(height.state.valid) <= MAX_KNOWN_BLOCKS
 
 
-def test_a_flood_of_future_heights_is_bounded() -> None:
+def test_buffer_of_future_height_messages_is_bounded_under_flood() -> None:
     stage = Stage("B").begin()
     for height in range(2, 500):
         stage.receive(C.round_change(1, height=height))
         parent = block("A", str(height)).header
         stage.receive(C.proposal(0, block("C", parent=parent)))
     bound = FUTURE_MESSAGES_PER_PEER + FUTURE_PROPOSALS_PER_PEER
-    assert len(stage.engine._future) == bound
+    assert len(stage.engine._future_messages) == bound
     assert stage.payloads() == []
 
 
-def test_the_proposer_does_not_skip_its_own_validation() -> None:
+def test_proposer_does_not_prepare_its_own_invalid_block() -> None:
     """Pitfall: the proposer keeps preparing a block that all others reject."""
     stage = Stage("A", answers=False).start().built(BLOCK)
     assert stage.payloads() == [Proposal(1, 0, DIGEST)]
@@ -276,7 +278,7 @@ def test_the_proposer_does_not_skip_its_own_validation() -> None:
     assert stage.payloads()[-1] == RoundChange(1, 1)
 
 
-def test_building_that_takes_longer_than_the_round_costs_the_round_alone() -> None:
+def test_slow_block_build_fails_the_round_and_next_block_is_smaller() -> None:
     """Pitfall: selecting transactions may take longer than the block period."""
     stage = Stage("A", answers=False).start()
     stage.fire(TimerKind.ROUND).built(BLOCK)
@@ -287,7 +289,7 @@ def test_building_that_takes_longer_than_the_round_costs_the_round_alone() -> No
     assert (later.round, later.halvings) == (4, 3)
 
 
-def test_transactions_do_not_starve_empty_blocks_nor_the_other_way_round() -> None:
+def test_round_starts_under_constant_transactions_and_when_idle() -> None:
     stage = Stage("A").begin()
     for now_ms in range(0, 5_000, 20):
         stage.now_ms = now_ms
@@ -300,7 +302,7 @@ def test_transactions_do_not_starve_empty_blocks_nor_the_other_way_round() -> No
     assert isinstance(idle.payloads()[0], Proposal)
 
 
-def test_repeated_round_changes_do_not_put_a_timeout_off() -> None:
+def test_repeated_round_changes_do_not_extend_round_timeout() -> None:
     """Pitfall: each ROUND_CHANGE restarts the timer, and a faulty peer repeats them."""
     stage = Stage("B").start().fire(TimerKind.ROUND)
     stage.receive(A.round_change(1), C.round_change(1))
@@ -312,7 +314,7 @@ def test_repeated_round_changes_do_not_put_a_timeout_off() -> None:
     assert stage.timers[TimerKind.ROUND].deadline_ms == deadline_ms
 
 
-def test_a_quorum_that_needs_the_validator_that_is_behind_does_not_deadlock() -> None:
+def test_no_deadlock_when_quorum_needs_a_lagging_validator() -> None:
     """Pitfall: the quorum needs a validator that is a height behind and waiting."""
     cluster = Cluster("ABCD", seed=3)
     cluster.begin_healing()
@@ -332,7 +334,7 @@ def test_a_quorum_that_needs_the_validator_that_is_behind_does_not_deadlock() ->
     assert cluster.now_ms - returned_ms <= 2 * CAP_MS + 1_000
 
 
-def test_f_liars_in_mixed_rounds_do_not_churn_the_proposers() -> None:
+def test_one_byzantine_validator_cannot_force_round_changes() -> None:
     """Pitfall: honest validators are in different rounds while a Byzantine one keeps
     announcing new rounds.
     """
@@ -347,7 +349,7 @@ def test_f_liars_in_mixed_rounds_do_not_churn_the_proposers() -> None:
     assert stage.round == 2
 
 
-def test_a_wall_clock_that_is_wrong_stops_nobody_but_its_owner() -> None:
+def test_validator_with_wrong_clock_does_not_vote_but_follows_chain() -> None:
     """A validator with a wrong clock prepares nothing and reports no peer, but still
     follows the chain.
     """
@@ -360,14 +362,14 @@ def test_a_wall_clock_that_is_wrong_stops_nobody_but_its_owner() -> None:
     assert [found.digest for found in stage.committed] == [DIGEST]
 
 
-def test_events_that_go_back_in_time_break_nothing() -> None:
+def test_engine_still_votes_when_event_time_goes_backwards() -> None:
     stage = Stage("B").start()
     stage.now_ms -= 80
     stage.receive(A.proposal(0, BLOCK), A.prepare(0, DIGEST), C.prepare(0, DIGEST))
     assert stage.payloads() == [Prepare(1, 0, DIGEST), Commit(1, 0, DIGEST)]
 
 
-def test_a_set_that_changes_at_a_height_ignores_the_old_ones_messages() -> None:
+def test_buffered_messages_from_removed_validator_are_ignored() -> None:
     """D leaves the set after height 1, but still sends ROUND_CHANGEs for height 2."""
     stage = Stage("C").start()
     stage.receive(D.round_change(1, height=2), A.round_change(1, height=2))
@@ -381,7 +383,7 @@ def test_a_set_that_changes_at_a_height_ignores_the_old_ones_messages() -> None:
     assert status.present == ()
 
 
-def test_divergent_pools_do_not_push_the_others_onward() -> None:
+def test_one_validator_timing_out_does_not_change_round_of_others() -> None:
     """One validator has a transaction that nobody else has, and times out alone."""
     cluster = Cluster("ABCD", seed=5)
     cluster.begin_healing()
@@ -394,7 +396,7 @@ def test_divergent_pools_do_not_push_the_others_onward() -> None:
     assert cluster.now_ms < 4_000 + CONFIG.round_timeout_ms
 
 
-def test_f_plus_one_that_know_a_transaction_bring_the_others_along() -> None:
+def test_transaction_pending_at_f_plus_one_validators_triggers_a_block() -> None:
     cluster = Cluster("ABCD", seed=5)
     cluster.begin_healing()
     cluster.announce("C")
@@ -404,7 +406,7 @@ def test_f_plus_one_that_know_a_transaction_bring_the_others_along() -> None:
 
 
 @pytest.mark.slow
-def test_one_dead_validator_costs_little_once_it_is_known_to_be_dead() -> None:
+def test_block_rate_stays_above_60_percent_with_one_validator_down() -> None:
     """The block rate stays above 60 % of normal, because D's turns stop costing a full
     timeout.
     """
@@ -425,7 +427,7 @@ def test_one_dead_validator_costs_little_once_it_is_known_to_be_dead() -> None:
     assert blocks("B") >= 0.6 * blocks("")
 
 
-def test_no_timer_is_ever_set_into_the_past() -> None:
+def test_timer_deadlines_are_never_in_the_past() -> None:
     """A timer with a deadline in the past would fire in a loop."""
     stage = Stage("B").start()
     for _ in range(30):

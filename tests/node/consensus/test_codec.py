@@ -16,7 +16,7 @@ from chandlery.node.chain.validators import (
 )
 from chandlery.node.consensus import codec
 from chandlery.node.consensus.codec import (
-    MAX_JUSTIFICATION,
+    MAX_JUSTIFICATION_MESSAGES,
     MAX_MESSAGE_BYTES,
     MAX_PROPOSAL_TRANSACTIONS,
     WIRE_VERSION,
@@ -104,7 +104,9 @@ def samples() -> Iterator[tuple[str, Message]]:
 SAMPLES = dict(samples())
 
 
-def test_the_wire_form_is_the_committed_one(golden: Callable[[str, str], None]) -> None:
+def test_message_encoding_matches_golden_vectors(
+    golden: Callable[[str, str], None],
+) -> None:
     """Changing a vector means changing WIRE_VERSION."""
     messages = {
         name: {
@@ -128,14 +130,14 @@ def test_the_wire_form_is_the_committed_one(golden: Callable[[str, str], None]) 
 
 
 @pytest.mark.parametrize("name", SAMPLES)
-def test_a_decoded_vector_is_the_message_that_was_signed(name: str) -> None:
+def test_golden_vector_decodes_to_the_original_message(name: str) -> None:
     vectors = json.loads((Path(__file__).parent / "vectors/messages.json").read_text())
     data = bytes.fromhex(vectors["messages"][name]["message"][2:])
     assert decode_message(data, DOMAIN, REAL) == SAMPLES[name]
 
 
 @pytest.mark.parametrize("name", SAMPLES)
-def test_no_prefix_or_extension_of_a_message_is_one(name: str) -> None:
+def test_truncated_or_extended_message_is_rejected(name: str) -> None:
     data = encode_message(SAMPLES[name])
     for cut in (*range(0, len(data) - 1, 7), len(data) - 1):
         with pytest.raises(MessageInvalid):
@@ -146,7 +148,7 @@ def test_no_prefix_or_extension_of_a_message_is_one(name: str) -> None:
 
 @pytest.mark.parametrize("name", SAMPLES)
 @given(at=st.integers(0), flip=st.integers(1, 255))
-def test_a_flipped_byte_never_yields_the_same_author_and_payload(
+def test_message_with_flipped_byte_never_decodes_to_the_original(
     name: str, at: int, flip: int
 ) -> None:
     data = bytearray(encode_message(SAMPLES[name]))
@@ -160,12 +162,12 @@ def test_a_flipped_byte_never_yields_the_same_author_and_payload(
 
 
 @given(st.binary(max_size=200))
-def test_arbitrary_bytes_raise_nothing_but_the_typed_error(data: bytes) -> None:
+def test_decoding_arbitrary_bytes_raises_only_message_invalid(data: bytes) -> None:
     with pytest.raises(MessageInvalid):
         decode_message(data, DOMAIN, REAL)
 
 
-def test_a_signature_is_worth_nothing_elsewhere() -> None:
+def test_signature_is_invalid_for_another_chain_id_or_genesis() -> None:
     data = encode_message(SAMPLES["prepare"])
     for domain in (
         SigningDomain(DOMAIN.chain_id + 1, DOMAIN.genesis_hash),
@@ -178,7 +180,7 @@ def test_a_signature_is_worth_nothing_elsewhere() -> None:
         assert author != KEYS[0].address
 
 
-def test_a_prepare_is_no_commit() -> None:
+def test_prepare_signature_cannot_be_reused_as_commit() -> None:
     prepare = SAMPLES["prepare"]
     data = bytearray(encode_message(prepare))
     position = data.index(MessageCode.PREPARE, 0, 4)
@@ -190,7 +192,7 @@ def test_a_prepare_is_no_commit() -> None:
     assert author != prepare.signed.author
 
 
-def test_the_upper_half_of_s_is_refused() -> None:
+def test_signature_with_high_s_value_is_rejected() -> None:
     signed = SAMPLES["prepare"].signed
     s = ORDER - int.from_bytes(signed.signature[32:64], "big")
     upper = (
@@ -207,20 +209,20 @@ def test_the_upper_half_of_s_is_refused() -> None:
         decode_message(rlp.encode_list(parts), DOMAIN, REAL)
 
 
-def refused(parts: list[rlp.Item]) -> str:
+def refused(parts: list[rlp.RlpItem]) -> str:
     """Return the error from decoding a message with these parts."""
     with pytest.raises(MessageInvalid) as caught:
         decode_message(rlp.encode(parts), DOMAIN, HashVerifier())
     return str(caught.value)
 
 
-def seal(code: int, payload: rlp.Item) -> Signature:
+def seal(code: int, payload: rlp.RlpItem) -> Signature:
     digest = DOMAIN.digest(MessageCode(code), rlp.encode(payload))
     return HashSigner(who("A")).sign(digest)
 
 
-def test_malformed_messages_say_what_is_wrong() -> None:
-    good: list[rlp.Item] = [b"\1", b"", X.digest]
+def test_malformed_message_error_names_the_cause() -> None:
+    good: list[rlp.RlpItem] = [b"\1", b"", X.digest]
     sealed = seal(1, good)
     assert mentions(refused([]), "code", "payload", "signature")
     assert refused([b"\4", good, sealed]) == "unknown message code 4"
@@ -229,21 +231,21 @@ def test_malformed_messages_say_what_is_wrong() -> None:
     assert refused([b"\1", good, b"short"]) == "expected 65 bytes, got 5"
     assert refused([b"\1", [b"\1", b"", b"\1"], sealed]) == "expected 32 bytes, got 1"
     assert refused([b"\1", good[:2], sealed]) == "expected 3 items, got 2"
-    large: list[rlp.Item] = [b"\1" * 9, b"", X.digest]
+    large: list[rlp.RlpItem] = [b"\1" * 9, b"", X.digest]
     assert "minimal integer" in refused([b"\1", large, seal(1, large)])
-    half: list[rlp.Item] = [b"\1", b"\1", [b""]]
+    half: list[rlp.RlpItem] = [b"\1", b"\1", [b""]]
     assert refused([b"\3", half, seal(3, half), []]) == "expected 2 items, got 1"
 
 
-def test_what_a_message_holds_is_bounded() -> None:
+def test_message_exceeding_size_or_count_limits_is_rejected() -> None:
     with pytest.raises(MessageInvalid, match=f"than {MAX_MESSAGE_BYTES} bytes"):
         decode_message(bytes(MAX_MESSAGE_BYTES + 1), DOMAIN, REAL)
     prepare = A.prepare(0, X.digest)
     pair = [[b"\1", b"", X.digest], prepare.signed.signature]
-    change: list[rlp.Item] = [b"\1", b"\1", [b"", X.digest]]
-    many: list[rlp.Item] = [pair] * (MAX_JUSTIFICATION + 1)
+    change: list[rlp.RlpItem] = [b"\1", b"\1", [b"", X.digest]]
+    many: list[rlp.RlpItem] = [pair] * (MAX_JUSTIFICATION_MESSAGES + 1)
     text = refused([b"\3", change, seal(3, change), many])
-    assert mentions(text, "justification", str(MAX_JUSTIFICATION))
+    assert mentions(text, "justification", str(MAX_JUSTIFICATION_MESSAGES))
     hashes = (X.digest,) * (MAX_PROPOSAL_TRANSACTIONS + 1)
     proposal = A.proposal(0, BlockReference(X.header, hashes))
     with pytest.raises(MessageInvalid, match=f"{MAX_PROPOSAL_TRANSACTIONS} trans"):
@@ -261,7 +263,9 @@ def test_what_a_message_holds_is_bounded() -> None:
         X.digest,
     ],
 )
-def test_a_proposal_names_nothing_but_hashes(named: rlp.Item) -> None:
+def test_proposal_with_malformed_transaction_hashes_is_rejected(
+    named: rlp.RlpItem,
+) -> None:
     parts = rlp.split_list(encode_message(A.proposal(0, X)))
     parts[4] = rlp.encode(named)
     with pytest.raises(MessageInvalid, match=r"expected (32 bytes for each|one list)"):
@@ -269,7 +273,7 @@ def test_a_proposal_names_nothing_but_hashes(named: rlp.Item) -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 2, 8, 1_985, 1_986])
-def test_hashes_of_a_proposal_are_a_list_as_any_other(count: int) -> None:
+def test_proposal_transaction_hashes_encode_as_plain_rlp_list(count: int) -> None:
     hashes = tuple(keccak256(b"%d" % n) for n in range(count))
     proposal = A.proposal(0, BlockReference(X.header, hashes))
     data = encode_message(proposal)
@@ -277,7 +281,7 @@ def test_hashes_of_a_proposal_are_a_list_as_any_other(count: int) -> None:
     assert decode_message(data, DOMAIN, HashVerifier()) == proposal
 
 
-def test_what_is_longer_than_any_is_not_looked_into() -> None:
+def test_oversized_message_field_is_rejected_before_decoding() -> None:
     """Decoding a megabyte of tiny items would take a third of a second."""
     many = rlp.encode_list([b"\x01"] * 1_000_000)
     seal_item, prepare = rlp.encode(bytes(65)), rlp.encode([b"\1", b"", X.digest])
@@ -291,10 +295,10 @@ def test_what_is_longer_than_any_is_not_looked_into() -> None:
             decode_message(rlp.encode_list(parts), DOMAIN, REAL)
 
 
-def test_the_largest_justified_proposal_fits() -> None:
+def test_largest_justified_proposal_fits_message_size_limit() -> None:
     """A proposal with 64 validators and the most transactions fits the size limit."""
-    pairs = round_changes("A", 1, HELD) * MAX_JUSTIFICATION
-    prepares = HELD.prepares[:1] * MAX_JUSTIFICATION
+    pairs = round_changes("A", 1, HELD) * MAX_JUSTIFICATION_MESSAGES
+    prepares = HELD.prepares[:1] * MAX_JUSTIFICATION_MESSAGES
     hashes = (X.digest,) * MAX_PROPOSAL_TRANSACTIONS
     message = A.proposal(1, BlockReference(X.header, hashes), pairs, prepares)
     data = encode_message(message)
@@ -302,7 +306,7 @@ def test_the_largest_justified_proposal_fits() -> None:
     assert decode_message(data, DOMAIN, HashVerifier()) == message
 
 
-def test_a_proposal_of_another_block_than_it_carries_is_refused() -> None:
+def test_proposal_whose_digest_does_not_match_its_block_is_rejected() -> None:
     draft = ProposalDraft(Proposal(1, 0, Y.digest), X)
     with pytest.raises(MessageInvalid, match=r"the proposed digest"):
         decode_message(encode_message(really(draft)), DOMAIN, REAL)
@@ -321,14 +325,14 @@ def test_a_proposal_of_another_block_than_it_carries_is_refused() -> None:
         SafetyRecord(1, 0, MessageCode.PROPOSAL, X.digest, None),
     ],
 )
-def test_a_safety_record_is_read_back(record: SafetyRecord) -> None:
+def test_safety_record_encoding_round_trips(record: SafetyRecord) -> None:
     data = codec.encode_safety_record(record)
     assert codec.decode_safety_record(data) == record
     with pytest.raises(rlp.RlpError):
         codec.decode_safety_record(data[:-1])
 
 
-def test_a_prepared_certificate_is_read_back() -> None:
+def test_prepared_certificate_encoding_round_trips() -> None:
     data = codec.encode_certificate(HELD)
     assert codec.decode_certificate(data) == HELD
     empty = PreparedCertificate(1, 0, X.digest, ())
@@ -346,14 +350,14 @@ DOUBLES = {
 
 
 @pytest.mark.parametrize("kind", DOUBLES)
-def test_evidence_is_read_back_and_convinces_a_stranger(kind: str) -> None:
+def test_equivocation_evidence_round_trips_and_verifies(kind: str) -> None:
     evidence = Evidence(*DOUBLES[kind])
     data = codec.encode_evidence(evidence)
     assert codec.decode_evidence(data) == evidence
     verify_evidence(codec.decode_evidence(data), DOMAIN, HashVerifier())
 
 
-def test_what_proves_nothing_is_refused() -> None:
+def test_invalid_equivocation_evidence_is_rejected() -> None:
     first, second = DOUBLES["prepare"]
     commit = A.commit(0, X.digest).signed
     cases: list[tuple[Evidence, str]] = [
@@ -394,14 +398,14 @@ def load(name: str) -> dict[str, dict[str, object]]:
 
 @needs_vectors
 @pytest.mark.parametrize("name", ["messages.json", "bft_extra_data.json"])
-def test_foreign_encodings_are_canonical_rlp_here(name: str) -> None:
+def test_besu_message_vectors_round_trip_as_canonical_rlp(name: str) -> None:
     for case in load(name).values():
         data = bytes.fromhex(str(case["rlp"])[2:])
         assert rlp.encode(rlp.decode(data)) == data
 
 
 @needs_vectors
-def test_signed_prepares_are_encoded_as_besu_does() -> None:
+def test_signed_prepare_encoding_matches_besu() -> None:
     """PREPARE matches Besu entirely, and ROUND_CHANGE in its payload. The rest differs:
     Besu puts the block in PROPOSAL, a separate seal in COMMIT and the validators in
     extraData.
@@ -420,7 +424,7 @@ def test_signed_prepares_are_encoded_as_besu_does() -> None:
 @pytest.mark.parametrize(
     "name", ["roundChange_empty_prepares", "roundChange_with_prepares"]
 )
-def test_round_change_payloads_are_encoded_as_besu_does(name: str) -> None:
+def test_round_change_payload_encoding_matches_besu(name: str) -> None:
     case = load("messages.json")[name]
     assert isinstance(case["message"], dict)
     unsigned = case["message"]["signedRoundChange"]["unsignedRoundChange"]
@@ -436,7 +440,7 @@ def test_round_change_payloads_are_encoded_as_besu_does(name: str) -> None:
 
 
 @pytest.mark.parametrize("kind", [PrepareDraft, CommitDraft])
-def test_votes_of_several_validators_for_one_block_are_read_alike(kind: type) -> None:
+def test_caching_vote_decoder_matches_plain_decoder(kind: type) -> None:
     payload = {PrepareDraft: Prepare, CommitDraft: Commit}[kind](5, 1, keccak256(b"b"))
     decoder = VoteDecoder(DOMAIN, REAL)
     for key in KEYS:
@@ -445,7 +449,7 @@ def test_votes_of_several_validators_for_one_block_are_read_alike(kind: type) ->
         assert decoder.decode(wire) == message == decode_message(wire, DOMAIN, REAL)
 
 
-def test_a_vote_that_begins_like_another_is_checked_like_the_first() -> None:
+def test_vote_decoder_rejects_bad_signature_on_cached_payload() -> None:
     decoder = VoteDecoder(DOMAIN, REAL)
     draft = PrepareDraft(Prepare(5, 1, keccak256(b"b")))
     wire = encode_message(sign_draft(draft, DOMAIN, KEYS[0]))
@@ -455,19 +459,19 @@ def test_a_vote_that_begins_like_another_is_checked_like_the_first() -> None:
             decoder.decode(broken)
 
 
-def test_the_votes_that_are_known_by_their_beginning_are_few() -> None:
+def test_vote_decoder_cache_is_bounded() -> None:
     decoder = VoteDecoder(DOMAIN, REAL)
     for height in range(1, 3 * codec.MAX_CACHED_VOTES):
         draft = PrepareDraft(Prepare(height, 0, keccak256(b"b")))
         decoder.decode(encode_message(sign_draft(draft, DOMAIN, KEYS[0])))
-    assert len(decoder._known) == codec.MAX_CACHED_VOTES
+    assert len(decoder._vote_cache) == codec.MAX_CACHED_VOTES
 
 
-def test_votes_for_a_proposed_block_are_known_before_they_come() -> None:
+def test_decoding_a_proposal_precaches_its_vote_payloads() -> None:
     decoder = VoteDecoder(DOMAIN, REAL)
     proposed = Proposal(1, 2, X.digest)
     decoder.decode(encode_message(really(ProposalDraft(proposed, X))))
-    known = dict(decoder._known)
+    known = dict(decoder._vote_cache)
     place = 1, 2, X.digest
     for draft in (PrepareDraft(Prepare(*place)), CommitDraft(Commit(*place))):
         message = sign_draft(draft, DOMAIN, KEYS[1])

@@ -66,7 +66,7 @@ def prepared_stage() -> Stage:
 # --- heights ---
 
 
-def test_the_engine_is_idle_before_its_first_height() -> None:
+def test_engine_is_idle_before_first_height() -> None:
     engine = Engine(replace(CONFIG, own=who("B")), SafetyState())
     assert engine.status() is None
     assert engine.step(TransactionsPending(0)) == []
@@ -74,14 +74,14 @@ def test_the_engine_is_idle_before_its_first_height() -> None:
     assert engine.step(MessageReceived(0, who("A"), A.round_change(1))) == []
 
 
-def test_a_new_height_drops_the_timers_of_the_old_one() -> None:
+def test_new_height_cancels_timers_of_previous_height() -> None:
     stage = Stage("B").start().clear().begin(BLOCK.header)
     assert stage.asked(CancelTimer) == [CancelTimer(TimerKind.ROUND)]
     assert stage.height == 2
     assert list(stage.timers) == [TimerKind.START]
 
 
-def test_a_height_that_is_over_does_not_begin_again() -> None:
+def test_new_height_event_for_past_or_current_height_is_ignored() -> None:
     stage = Stage("B").begin(BLOCK.header).clear()
     assert stage.begin(GENESIS).effects == []
     assert stage.begin(BLOCK.header).effects == []
@@ -95,7 +95,7 @@ def test_messages_of_past_heights_are_ignored() -> None:
     assert stage.effects == []
 
 
-def test_messages_of_the_next_height_wait_for_it() -> None:
+def test_messages_for_next_height_are_buffered_and_replayed() -> None:
     following = block("B", "next", BLOCK.header)
     stage = Stage("C").start()
     stage.receive(
@@ -110,7 +110,7 @@ def test_messages_of_the_next_height_wait_for_it() -> None:
     ]
 
 
-def test_messages_before_the_first_height_wait_too() -> None:
+def test_messages_received_before_first_height_are_buffered() -> None:
     stage = Stage("B").receive(A.proposal(0, BLOCK))
     assert stage.begin().payloads() == [Prepare(1, 0, DIGEST)]
 
@@ -118,13 +118,13 @@ def test_messages_before_the_first_height_wait_too() -> None:
 # --- validator sets ---
 
 
-def test_messages_of_validators_that_left_are_ignored_without_offence() -> None:
+def test_messages_from_removed_validator_are_ignored_without_penalty() -> None:
     stage = Stage("B").begin(BLOCK.header, set_=validators("ABC")).clear()
     stage.receive(D.round_change(1, height=2), D.prepare(0, DIGEST, height=2))
     assert stage.effects == []
 
 
-def test_a_validator_that_left_cannot_complete_a_quorum() -> None:
+def test_removed_validator_does_not_count_toward_quorum() -> None:
     following = block("B", "next", BLOCK.header)
     stage = Stage("C").begin(BLOCK.header, set_=validators("ABC"))
     stage.receive(B.proposal(0, following))
@@ -135,7 +135,7 @@ def test_a_validator_that_left_cannot_complete_a_quorum() -> None:
     assert len(found.seals) == 2
 
 
-def test_a_node_that_left_the_set_follows_and_one_that_joined_signs() -> None:
+def test_node_signs_only_while_in_the_validator_set() -> None:
     stage = Stage("D", names="ABC").begin()
     stage.receive(A.proposal(0, BLOCK))
     assert stage.payloads() == []
@@ -148,7 +148,7 @@ def test_a_node_that_left_the_set_follows_and_one_that_joined_signs() -> None:
 # --- followers ---
 
 
-def test_an_observer_follows_and_never_signs_or_waits() -> None:
+def test_observer_commits_blocks_without_signing_or_setting_timers() -> None:
     stage = Stage(None).begin(pending=True)
     stage.receive(A.proposal(0, BLOCK))
     assert len(stage.asked(ValidateBlock)) == 1
@@ -159,7 +159,7 @@ def test_an_observer_follows_and_never_signs_or_waits() -> None:
     assert stage.timers == {}
 
 
-def test_an_observer_joins_later_rounds() -> None:
+def test_observer_follows_validators_to_later_rounds() -> None:
     fresh = block("C", "fresh")
     stage = Stage(None).begin().receive(A.round_change(2), B.round_change(2))
     assert stage.round == 2
@@ -168,7 +168,7 @@ def test_an_observer_joins_later_rounds() -> None:
     assert stage.payloads() == []
 
 
-def test_a_missing_or_foreign_log_makes_a_follower() -> None:
+def test_validator_without_usable_safety_log_follows_without_signing() -> None:
     stage = Stage("A", safety=SafetyState(can_sign=False)).begin(pending=True)
     assert stage.timers == {}
     stage.receive(*(peer.commit(0, DIGEST) for peer in (B, C, D)))
@@ -183,7 +183,7 @@ def test_a_missing_or_foreign_log_makes_a_follower() -> None:
 # --- crashes ---
 
 
-def test_a_record_precedes_every_signature() -> None:
+def test_safety_record_is_persisted_before_every_signature() -> None:
     stage = prepared_stage().fire(TimerKind.ROUND)
     kinds = [type(e) for e in stage.effects]
     for position, kind in enumerate(kinds):
@@ -191,18 +191,18 @@ def test_a_record_precedes_every_signature() -> None:
             assert kinds[position - 1] is PersistSafetyRecord
 
 
-def test_after_a_crash_the_lock_is_still_carried() -> None:
+def test_round_change_after_restart_carries_prepared_certificate() -> None:
     stage = prepared_stage().restart().begin()
     assert stage.fire(TimerKind.ROUND).sent[-1] == B.round_change(1, HELD)
 
 
-def test_after_a_crash_its_signatures_are_sent_again_without_new_records() -> None:
+def test_restart_resends_votes_without_new_safety_records() -> None:
     stage = prepared_stage().restart().begin()
     assert stage.payloads() == [Prepare(1, 0, DIGEST), Commit(1, 0, DIGEST)]
     assert stage.asked(PersistSafetyRecord) == []
 
 
-def test_after_a_crash_the_round_is_the_logs() -> None:
+def test_restart_resumes_round_from_safety_log() -> None:
     stage = Stage("B").start()
     for _ in range(3):
         stage.fire(TimerKind.ROUND)
@@ -212,21 +212,21 @@ def test_after_a_crash_the_round_is_the_logs() -> None:
     assert stage.timeout_ms() == 8_000
 
 
-def test_after_a_crash_another_proposal_of_the_round_is_not_prepared() -> None:
+def test_conflicting_proposal_is_not_prepared_after_restart() -> None:
     stage = Stage("B").start().receive(A.proposal(0, BLOCK))
     stage.restart().begin().clear()
     assert stage.receive(A.proposal(0, OTHER)).payloads() == []
     assert len(stage.asked(ValidateBlock)) == 1
 
 
-def test_after_a_crash_the_same_proposal_is_prepared_again_and_committed() -> None:
+def test_same_proposal_can_be_committed_after_restart() -> None:
     stage = Stage("B").start().receive(A.proposal(0, BLOCK))
     stage.restart().begin().receive(A.proposal(0, BLOCK))
     stage.receive(A.prepare(0, DIGEST), C.prepare(0, DIGEST))
     assert stage.payloads()[-1] == Commit(1, 0, DIGEST)
 
 
-def test_after_a_crash_the_proposer_does_not_propose_another_block() -> None:
+def test_restarted_proposer_does_not_propose_a_second_block() -> None:
     stage = Stage("A").start().restart().begin(pending=True)
     assert stage.payloads() == [
         Prepare(1, 0, block("A", "built 1.0").digest),
@@ -235,13 +235,13 @@ def test_after_a_crash_the_proposer_does_not_propose_another_block() -> None:
     assert stage.fire(TimerKind.ROUND).payloads()[-1] == RoundChange(1, 1)
 
 
-def test_after_a_crash_a_proposer_may_still_propose_in_a_round_it_announced() -> None:
+def test_restarted_proposer_can_propose_after_its_round_change() -> None:
     stage = Stage("B").start().fire(TimerKind.ROUND).restart().begin()
     stage.receive(A.round_change(1), C.round_change(1))
     assert isinstance(stage.payloads()[1], Proposal)
 
 
-def test_records_of_an_older_height_bind_nothing_now() -> None:
+def test_safety_records_of_older_height_do_not_restrict_signing() -> None:
     stage = prepared_stage().restart().begin(BLOCK.header, pending=True)
     assert list(stage.timers) == [TimerKind.START]
     assert stage.fire(TimerKind.START).fire(TimerKind.ROUND).payloads()[-1] == (
@@ -249,7 +249,7 @@ def test_records_of_an_older_height_bind_nothing_now() -> None:
     )
 
 
-def test_a_node_behind_its_own_log_signs_nothing_until_it_is_past_it() -> None:
+def test_node_does_not_sign_while_chain_is_behind_safety_log() -> None:
     """The safety log is ahead of a block store that was restored or truncated."""
     ahead = SafetyRecord(5, 0, MessageCode.PREPARE, DIGEST, None)
     stage = Stage("B", safety=SafetyState((ahead,))).begin(pending=True)
@@ -263,7 +263,7 @@ def test_a_node_behind_its_own_log_signs_nothing_until_it_is_past_it() -> None:
 # --- restored and cloned logs ---
 
 
-def test_nothing_is_signed_up_to_a_forbidden_height() -> None:
+def test_node_signs_only_above_the_signing_ban_height() -> None:
     stage = Stage("B", safety=SafetyState(sign_above=1)).begin(pending=True)
     stage.receive(A.proposal(0, BLOCK))
     assert stage.payloads() == []
@@ -274,7 +274,7 @@ def test_nothing_is_signed_up_to_a_forbidden_height() -> None:
     assert following.header.coinbase == who("B")
 
 
-def test_forbidding_takes_effect_at_once_and_stops_the_timers() -> None:
+def test_signing_ban_applies_immediately_and_cancels_timers() -> None:
     stage = Stage("B").start().step(SigningForbidden(0, 1))
     assert stage.timers == {}
     assert stage.receive(A.proposal(0, BLOCK)).payloads() == []
@@ -282,7 +282,7 @@ def test_forbidding_takes_effect_at_once_and_stops_the_timers() -> None:
     assert early.timers == {}
 
 
-def test_a_signature_of_ours_that_the_log_lacks_stops_signing() -> None:
+def test_own_signature_missing_from_safety_log_stops_signing() -> None:
     stage = Stage("B").start().receive(B.prepare(0, DIGEST), via="C")
     (ban,) = stage.asked(ForbidSigning)
     assert isinstance(ban, ForbidSigning)
@@ -290,7 +290,7 @@ def test_a_signature_of_ours_that_the_log_lacks_stops_signing() -> None:
     assert stage.receive(A.proposal(0, BLOCK)).payloads() == []
 
 
-def test_a_clone_is_noticed_at_a_later_height_too() -> None:
+def test_unknown_own_signature_at_future_height_stops_signing() -> None:
     stage = Stage("B").start().receive(B.round_change(1, height=7), via="C")
     (ban,) = stage.asked(ForbidSigning)
     assert isinstance(ban, ForbidSigning)
@@ -300,14 +300,14 @@ def test_a_clone_is_noticed_at_a_later_height_too() -> None:
     ]
 
 
-def test_a_clone_that_contradicts_us_is_evidence() -> None:
+def test_conflicting_vote_under_own_key_is_recorded_as_evidence() -> None:
     stage = prepared_stage().receive(B.prepare(0, OTHER.digest), via="C")
     assert len(stage.asked(ForbidSigning)) == 1
     first, second = B.prepare(0, DIGEST).signed, B.prepare(0, OTHER.digest).signed
     assert stage.asked(RecordEvidence) == [RecordEvidence(Evidence(first, second))]
 
 
-def test_our_own_older_signatures_from_peers_are_no_clone() -> None:
+def test_own_earlier_votes_echoed_by_peers_do_not_stop_signing() -> None:
     stage = prepared_stage().fire(TimerKind.ROUND)
     stage.receive(B.prepare(0, DIGEST), B.commit(0, DIGEST), via="C")
     stage.receive(B.round_change(1, HELD), via="C")
@@ -317,7 +317,7 @@ def test_our_own_older_signatures_from_peers_are_no_clone() -> None:
 # --- evidence ---
 
 
-def test_a_double_signature_of_each_kind_is_kept_as_evidence() -> None:
+def test_equivocation_in_any_message_type_is_recorded_as_evidence() -> None:
     held = certificate("ABC", 0, DIGEST)
     pairs = [
         (A.proposal(0, BLOCK), A.proposal(0, OTHER)),
@@ -331,7 +331,7 @@ def test_a_double_signature_of_each_kind_is_kept_as_evidence() -> None:
         assert stage.asked(RecordEvidence) == [RecordEvidence(expected)]
 
 
-def test_evidence_is_kept_once_for_each_kind() -> None:
+def test_evidence_is_recorded_once_per_validator_and_message_type() -> None:
     stage = Stage("B").start()
     for tag in ("x", "y", "z"):
         stage.receive(C.prepare(0, block("A", tag).digest))
@@ -339,14 +339,14 @@ def test_evidence_is_kept_once_for_each_kind() -> None:
     assert len(stage.asked(RecordEvidence)) == 1
 
 
-def test_of_two_contradicting_messages_the_first_counts() -> None:
+def test_only_first_of_two_conflicting_prepares_counts() -> None:
     stage = Stage("B").start().receive(A.proposal(0, BLOCK))
     stage.receive(C.prepare(0, OTHER.digest), C.prepare(0, DIGEST))
     stage.receive(A.prepare(0, DIGEST))
     assert Commit(1, 0, DIGEST) not in stage.payloads()
 
 
-def test_the_same_message_twice_is_no_evidence() -> None:
+def test_duplicate_message_is_not_equivocation_evidence() -> None:
     stage = Stage("B").start().receive(*[C.prepare(0, DIGEST)] * 2)
     stage.receive(*[C.round_change(1)] * 2, *[A.proposal(0, BLOCK)] * 2)
     assert stage.asked(RecordEvidence) == []
@@ -356,7 +356,7 @@ def test_the_same_message_twice_is_no_evidence() -> None:
 # --- peers and introspection ---
 
 
-def test_a_peer_that_comes_back_gets_the_latest_messages() -> None:
+def test_reconnected_peer_is_sent_latest_own_messages() -> None:
     stage = Stage("A").start().clear().connect("C")
     built = block("A", "built 1.0")
     assert stage.asked(SendTo) == [
@@ -365,7 +365,7 @@ def test_a_peer_that_comes_back_gets_the_latest_messages() -> None:
     ]
 
 
-def test_status_tells_who_was_heard_in_the_round() -> None:
+def test_status_lists_validators_that_voted_in_current_round() -> None:
     stage = prepared_stage().receive(A.commit(0, DIGEST))
     status = stage.engine.status()
     assert status is not None
@@ -380,7 +380,7 @@ def test_status_tells_who_was_heard_in_the_round() -> None:
     assert status.next_timer_ms == stage.timers[TimerKind.ROUND].deadline_ms
 
 
-def test_status_shows_a_network_without_quorum() -> None:
+def test_status_lists_present_validators_when_quorum_is_missing() -> None:
     stage = Stage("B").start().fire(TimerKind.ROUND).receive(C.round_change(1))
     status = stage.engine.status()
     assert status is not None
@@ -390,14 +390,14 @@ def test_status_shows_a_network_without_quorum() -> None:
     assert status.reached == ((who("B"), 1), (who("C"), 1))
 
 
-def test_an_engine_waits_for_a_transaction_with_nothing_heard() -> None:
+def test_idle_engine_status_shows_waiting_phase() -> None:
     status = Stage("B").begin().engine.status()
     assert status is not None
     assert (status.phase, status.present) == (Phase.WAITING, ())
     assert status.next_timer_ms == 5_000
 
 
-def test_a_block_prepared_before_the_crash_is_obtained_to_be_proposed_again() -> None:
+def test_restarted_proposer_fetches_and_reproposes_prepared_block() -> None:
     stage = prepared_stage().fire(TimerKind.ROUND).restart().begin()
     stage.receive(A.round_change(1), C.round_change(1))
     assert stage.asked(ObtainBlock) == [ObtainBlock(1, DIGEST)]
@@ -405,14 +405,14 @@ def test_a_block_prepared_before_the_crash_is_obtained_to_be_proposed_again() ->
     assert Proposal(1, 1, DIGEST) in stage.payloads()
 
 
-def test_the_resumed_round_change_carries_its_prepares() -> None:
+def test_round_change_resent_after_restart_carries_its_prepares() -> None:
     stage = prepared_stage().fire(TimerKind.ROUND).restart().begin()
     (effect,) = stage.asked(SignAndBroadcast)
     assert isinstance(effect, SignAndBroadcast)
     assert effect.draft == RoundChangeDraft(RoundChange(1, 1, 0, DIGEST), HELD.prepares)
 
 
-def test_a_new_height_event_needs_no_coinbases() -> None:
+def test_new_height_without_proposer_history_uses_base_timeout() -> None:
     stage = Stage("B")
     stage.step(NewHeight(0, GENESIS, validators(), (), True))
     assert stage.fire(TimerKind.START).timeout_ms() == 1_000

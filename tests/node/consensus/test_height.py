@@ -64,14 +64,14 @@ def test_an_invalid_block_is_not_prepared_and_its_proposer_is_reported() -> None
     assert "said so" in report.reason
 
 
-def test_a_block_refused_by_the_local_clock_alone_is_nobodys_fault() -> None:
+def test_block_rejected_by_local_clock_does_not_penalize_proposer() -> None:
     stage = Stage("B", answers=False).start().receive(A.proposal(0, BLOCK))
     stage.validated(DIGEST, valid=False, depends_on_clock=True)
     assert stage.payloads() == []
     assert stage.asked(ReportPeer) == []
 
 
-def test_the_proposer_validates_its_own_block_like_anyones() -> None:
+def test_proposer_validates_its_own_block_before_preparing() -> None:
     stage = Stage("A", answers=False).start()
     stage.built(BLOCK)
     assert stage.payloads() == [Proposal(1, 0, DIGEST)]
@@ -93,20 +93,20 @@ def test_only_the_proposer_of_the_round_may_propose() -> None:
     assert_reported(stage, "C", "proposed", "turn")
 
 
-def test_a_fresh_block_names_its_proposer_as_coinbase() -> None:
+def test_new_block_whose_coinbase_is_not_the_proposer_is_rejected() -> None:
     stage = Stage("B").start().receive(A.proposal(0, block("C")))
     assert stage.asked(ValidateBlock) == []
     assert_reported(stage, "A", "not justified")
 
 
-def test_a_block_that_does_not_follow_the_head_is_refused() -> None:
+def test_proposal_whose_parent_is_not_the_head_is_rejected() -> None:
     elsewhere = block("A", parent=make_header(None, who("C"), "another genesis"))
     stage = Stage("B").start().receive(A.proposal(0, elsewhere))
     assert stage.asked(ValidateBlock) == []
     assert len(stage.asked(ReportPeer)) == 1
 
 
-def test_a_justification_in_round_0_is_refused() -> None:
+def test_round_0_proposal_with_justification_is_rejected() -> None:
     changes = round_changes("ABC", 1)
     stage = Stage("B").start().receive(A.proposal(0, BLOCK, changes))
     assert stage.asked(ValidateBlock) == []
@@ -119,17 +119,17 @@ def test_only_the_first_proposal_of_a_round_counts() -> None:
     assert len(stage.asked(RecordEvidence)) == 1
 
 
-def test_the_same_proposal_again_changes_nothing() -> None:
+def test_duplicate_proposal_has_no_effect() -> None:
     stage = prepared_stage().clear().receive(A.proposal(0, BLOCK))
     assert stage.effects == []
     assert stage.receive(A.commit(0, DIGEST), C.commit(0, DIGEST)).committed
 
 
-def test_a_second_verdict_on_the_same_block_changes_nothing() -> None:
+def test_duplicate_validation_result_has_no_effect() -> None:
     assert prepared_stage().clear().validated(DIGEST).effects == []
 
 
-def test_a_late_verdict_on_the_block_before_is_not_one_on_this() -> None:
+def test_late_validation_result_does_not_apply_to_newer_proposal() -> None:
     fresh = block("B", "fresh")
     stage = Stage("C", answers=False).start().receive(A.proposal(0, BLOCK))
     stage.receive(B.proposal(1, fresh, round_changes("ABD", 1)))
@@ -137,7 +137,7 @@ def test_a_late_verdict_on_the_block_before_is_not_one_on_this() -> None:
     assert stage.validated(fresh.digest).payloads() == [Prepare(1, 1, fresh.digest)]
 
 
-def test_an_unjustified_copy_does_not_spoil_the_justified_proposal() -> None:
+def test_justified_proposal_is_accepted_after_an_unjustified_copy() -> None:
     fresh, changes = block("B", "fresh"), round_changes("ABD", 1)
     stage = Stage("C").start()
     stage.receive(B.proposal(1, fresh, changes[:2]), via="D")
@@ -146,14 +146,14 @@ def test_an_unjustified_copy_does_not_spoil_the_justified_proposal() -> None:
     assert stage.payloads() == [Prepare(1, 1, fresh.digest)]
 
 
-def test_a_proposal_is_accepted_while_nothing_is_pending_here() -> None:
+def test_proposal_is_accepted_without_local_pending_transactions() -> None:
     stage = Stage("B").begin(pending=False).receive(A.proposal(0, BLOCK))
     assert stage.payloads() == [Prepare(1, 0, DIGEST)]
     assert TimerKind.START not in stage.timers
     assert stage.timeout_ms() == 1_000
 
 
-def test_a_quorum_of_prepares_makes_the_body_durable_and_then_commits() -> None:
+def test_prepare_quorum_persists_block_body_before_sending_commit() -> None:
     stage = Stage("B").start().receive(A.proposal(0, BLOCK), A.prepare(0, DIGEST))
     assert Commit(1, 0, DIGEST) not in stage.payloads()
     stage.clear().receive(C.prepare(0, DIGEST))
@@ -162,7 +162,7 @@ def test_a_quorum_of_prepares_makes_the_body_durable_and_then_commits() -> None:
     assert stage.payloads() == [Commit(1, 0, DIGEST)]
 
 
-def test_the_commits_record_carries_the_prepared_certificate() -> None:
+def test_safety_record_for_commit_carries_prepared_certificate() -> None:
     (record,) = prepared_stage().records[-1:]
     assert record.code is MessageCode.COMMIT
     assert record.prepared == certificate("ABC", 0, DIGEST)
@@ -189,7 +189,7 @@ def test_prepares_of_another_block_or_round_do_not_count() -> None:
     assert Commit(1, 0, DIGEST) not in stage.payloads()
 
 
-def test_prepares_of_strangers_do_not_count() -> None:
+def test_prepares_from_non_validators_do_not_count() -> None:
     stage = Stage("B").start().receive(A.proposal(0, BLOCK))
     stage.receive(*(peer.prepare(0, DIGEST) for peer in peers("EF")))
     assert Commit(1, 0, DIGEST) not in stage.payloads()
@@ -201,7 +201,7 @@ def test_prepares_that_come_before_the_proposal_count() -> None:
     assert stage.payloads() == [Prepare(1, 0, DIGEST), Commit(1, 0, DIGEST)]
 
 
-def test_nothing_is_committed_to_before_its_validation_ends() -> None:
+def test_no_vote_is_sent_before_block_validation_finishes() -> None:
     stage = Stage("B", answers=False).start().receive(A.proposal(0, BLOCK))
     stage.receive(*(peer.prepare(0, DIGEST) for peer in (A, C, D)))
     assert stage.payloads() == []
@@ -219,30 +219,30 @@ def test_a_quorum_of_commits_makes_the_block_final() -> None:
     assert stage.timers == {}
 
 
-def test_commits_of_different_rounds_do_not_add_up() -> None:
+def test_commits_from_different_rounds_do_not_form_a_quorum() -> None:
     stage = prepared_stage().receive(A.commit(0, DIGEST), C.commit(1, DIGEST))
     assert stage.committed == []
 
 
-def test_commits_of_different_blocks_do_not_add_up() -> None:
+def test_commits_for_different_blocks_do_not_form_a_quorum() -> None:
     stage = prepared_stage().receive(A.commit(0, DIGEST), C.commit(0, OTHER.digest))
     assert stage.committed == []
 
 
-def test_a_block_is_stored_once_however_many_commits_come() -> None:
+def test_block_is_committed_once_despite_extra_commit_votes() -> None:
     stage = prepared_stage()
     stage.receive(A.commit(0, DIGEST), C.commit(0, DIGEST), D.commit(0, DIGEST))
     assert len(stage.committed) == 1
 
 
-def test_commits_of_an_earlier_round_still_make_their_block_final() -> None:
+def test_commit_quorum_from_earlier_round_finalizes_block() -> None:
     stage = prepared_stage().fire(TimerKind.ROUND)
     assert stage.round == 1
     stage.receive(A.commit(0, DIGEST), C.commit(0, DIGEST))
     assert [found.round for found in stage.committed] == [0]
 
 
-def test_a_block_not_voted_for_is_validated_and_committed() -> None:
+def test_commit_quorum_finalizes_block_the_node_did_not_vote_for() -> None:
     stage = Stage("B", answers=False).start().receive(A.proposal(0, BLOCK))
     stage.fire(TimerKind.ROUND).clear()
     stage.receive(*(peer.commit(0, DIGEST) for peer in (A, C, D)))
@@ -252,7 +252,7 @@ def test_a_block_not_voted_for_is_validated_and_committed() -> None:
     assert len(stage.asked(CommitBlock)) == 1
 
 
-def test_an_unknown_block_with_a_certificate_is_obtained_first() -> None:
+def test_commit_quorum_for_unknown_block_fetches_the_block() -> None:
     stage = Stage("B").begin()
     stage.receive(*(peer.commit(2, DIGEST) for peer in (A, C, D)))
     assert stage.asked(ObtainBlock) == [ObtainBlock(1, DIGEST)]
@@ -262,7 +262,7 @@ def test_an_unknown_block_with_a_certificate_is_obtained_first() -> None:
     assert [found.digest for found in stage.committed] == [DIGEST]
 
 
-def test_a_refused_proposal_that_a_quorum_commits_is_checked_again() -> None:
+def test_block_rejected_by_local_clock_is_revalidated_on_commit_quorum() -> None:
     """A commit certificate overrides a rejection that was based on the local clock."""
     stage = Stage("B", answers=False).start().receive(A.proposal(0, BLOCK))
     stage.validated(DIGEST, valid=False, depends_on_clock=True)
@@ -271,7 +271,7 @@ def test_a_refused_proposal_that_a_quorum_commits_is_checked_again() -> None:
     assert len(stage.asked(CommitBlock)) == 1
 
 
-def test_a_quorum_behind_an_invalid_block_halts_the_node() -> None:
+def test_commit_quorum_for_invalid_block_halts_the_node() -> None:
     stage = Stage("B", answers=False).start().receive(A.proposal(0, BLOCK))
     stage.receive(*(peer.commit(0, DIGEST) for peer in (A, C, D)))
     stage.validated(DIGEST, valid=False, certified=True)
@@ -282,7 +282,7 @@ def test_a_quorum_behind_an_invalid_block_halts_the_node() -> None:
     assert stage.committed == []
 
 
-def test_a_final_height_says_nothing_more() -> None:
+def test_finalized_height_ignores_further_messages() -> None:
     stage = prepared_stage().receive(A.commit(0, DIGEST), C.commit(0, DIGEST)).clear()
     stage.receive(
         *(peer.round_change(3) for peer in (A, C, D)), D.prepare(0, OTHER.digest)
@@ -294,7 +294,7 @@ def test_a_final_height_says_nothing_more() -> None:
     assert status.phase is Phase.FINAL
 
 
-def test_a_validator_alone_decides_alone() -> None:
+def test_single_validator_finalizes_block_without_peers() -> None:
     stage = Stage("A", names="A").start()
     assert [type(p).__name__ for p in stage.payloads()] == [
         "Proposal",
@@ -304,7 +304,7 @@ def test_a_validator_alone_decides_alone() -> None:
     assert len(stage.committed) == 1
 
 
-def test_an_answer_to_another_height_is_ignored() -> None:
+def test_fetched_block_for_another_height_is_ignored() -> None:
     stage = Stage("A", answers=False).start()
     later = block("A", parent=BLOCK.header)
     stage.obtained(later)

@@ -5,8 +5,8 @@ from collections.abc import Callable
 import pytest
 
 from chandlery.node.consensus.height import (
-    highest_prepared,
-    is_bound_to,
+    highest_prepared_round_change,
+    is_block_consistent,
     is_justified_proposal,
     is_justified_round_change,
     is_quorum,
@@ -31,7 +31,7 @@ def is_justified(message: ProposalMessage) -> bool:
     return is_justified_proposal(message, SET, GENESIS)
 
 
-def test_a_quorum_is_of_distinct_validators() -> None:
+def test_quorum_counts_only_distinct_validators() -> None:
     assert is_quorum(round_changes("ABC", 1), SET)
     assert is_quorum(round_changes("ABCD", 1), SET)
     assert not is_quorum(round_changes("AB", 1), SET)
@@ -40,15 +40,15 @@ def test_a_quorum_is_of_distinct_validators() -> None:
     assert not is_quorum(round_changes("ABE", 1), SET)
 
 
-def test_the_highest_prepared_round_wins() -> None:
+def test_highest_prepared_returns_round_change_with_latest_certificate() -> None:
     newer = certificate("ABC", 2, FRESH.digest)
     changes = (
         *round_changes("A", 3),
         *round_changes("B", 3, newer),
         *round_changes("C", 3, HELD),
     )
-    assert highest_prepared(changes) == B.round_change(3, newer).signed
-    assert highest_prepared(round_changes("ABC", 3)) is None
+    assert highest_prepared_round_change(changes) == B.round_change(3, newer).signed
+    assert highest_prepared_round_change(round_changes("ABC", 3)) is None
 
 
 JUSTIFIED: dict[str, Callable[[], ProposalMessage]] = {
@@ -150,8 +150,8 @@ def test_a_round_change_is_justified_by_a_quorum_of_prepares() -> None:
     )
 
 
-def test_a_proposal_is_bound_to_its_block_and_the_head() -> None:
+def test_proposal_must_match_its_block_and_extend_the_head() -> None:
     good = A.proposal(0, OLD)
-    assert is_bound_to(good, GENESIS)
-    assert not is_bound_to(ProposalMessage(good.signed, FRESH), GENESIS)
-    assert not is_bound_to(good, OLD.header)
+    assert is_block_consistent(good, GENESIS)
+    assert not is_block_consistent(ProposalMessage(good.signed, FRESH), GENESIS)
+    assert not is_block_consistent(good, OLD.header)

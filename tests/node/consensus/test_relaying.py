@@ -33,7 +33,7 @@ def passed_on(stage: Stage) -> list[tuple[str, Message]]:
     return [(names[effect.peer], effect.message) for effect in found]
 
 
-def test_a_message_is_passed_on_once_to_who_cannot_hear_its_author() -> None:
+def test_message_is_relayed_once_to_validators_not_linked_to_author() -> None:
     stage = route(Stage("B").start(), A="CD").clear()
     messages = A.proposal(0, BLOCK), A.prepare(0, DIGEST), A.commit(0, DIGEST)
     stage.receive(*messages)
@@ -41,25 +41,25 @@ def test_a_message_is_passed_on_once_to_who_cannot_hear_its_author() -> None:
     assert passed_on(stage) == [(name, m) for m in messages for name in "CD"]
 
 
-def test_nothing_is_passed_on_where_all_links_stand() -> None:
+def test_no_message_is_relayed_in_a_full_mesh() -> None:
     stage = Stage("B").start().clear()
     stage.receive(A.proposal(0, BLOCK), A.prepare(0, DIGEST), C.round_change(1))
     stage.receive(D.round_change(1)).fire(TimerKind.RESEND)
     assert passed_on(stage) == []
 
 
-def test_a_message_does_not_go_back_to_who_passed_it_on() -> None:
+def test_message_is_not_relayed_back_to_its_sender() -> None:
     stage = route(Stage("B").start(), A="CD").clear()
     stage.receive(A.prepare(0, DIGEST), via="C")
     assert passed_on(stage) == [("D", A.prepare(0, DIGEST))]
 
 
-def test_the_body_is_asked_of_who_passed_the_proposal_on() -> None:
+def test_block_body_is_requested_from_peer_that_relayed_the_proposal() -> None:
     stage = Stage("B").start().clear().receive(A.proposal(0, BLOCK), via="C")
     assert stage.asked(ValidateBlock) == [ValidateBlock(1, 0, BLOCK, who("C"))]
 
 
-def test_what_a_receiver_would_object_to_is_not_passed_on() -> None:
+def test_invalid_messages_are_not_relayed() -> None:
     """The receiver would blame the relaying node for an invalid message."""
     stage = route(Stage("C").start(), A="D", B="D").clear()
     stage.receive(
@@ -76,7 +76,7 @@ def ahead_alone() -> Stage:
     return stage.fire(TimerKind.ROUND).fire(TimerKind.ROUND).clear()
 
 
-def test_who_is_ahead_passes_on_the_proposals_of_the_others() -> None:
+def test_validator_in_higher_round_relays_lower_round_proposals() -> None:
     """The others form a quorum, so they may stay in lower rounds for a long time."""
     first = A.proposal(0, BLOCK)
     second = B.proposal(1, block("B"), round_changes("ABD", 1))
@@ -86,18 +86,18 @@ def test_who_is_ahead_passes_on_the_proposals_of_the_others() -> None:
     assert passed_on(stage.clear().fire(TimerKind.RESEND)) == [("D", second)]
 
 
-def test_a_late_proposal_without_a_justification_is_not_passed_on() -> None:
+def test_unjustified_lower_round_proposal_is_not_relayed() -> None:
     stage = ahead_alone().receive(B.proposal(1, block("B"), round_changes("AB", 1)))
     assert passed_on(stage.fire(TimerKind.RESEND)) == []
 
 
-def test_a_proposal_is_passed_on_again_after_its_round_was_left_here() -> None:
+def test_proposal_is_relayed_again_after_local_round_change() -> None:
     stage = route(Stage("C").start(), A="D").receive(A.proposal(0, BLOCK))
     stage.fire(TimerKind.ROUND).clear().fire(TimerKind.RESEND)
     assert passed_on(stage) == [("D", A.proposal(0, BLOCK))]
 
 
-def test_who_loses_a_link_gets_what_the_other_said_last() -> None:
+def test_validator_that_loses_a_link_is_relayed_the_latest_messages() -> None:
     stage = Stage("B").start()
     stage.receive(A.proposal(0, BLOCK), A.prepare(0, DIGEST), A.commit(0, DIGEST))
     route(stage.clear(), A="C")
@@ -107,14 +107,14 @@ def test_who_loses_a_link_gets_what_the_other_said_last() -> None:
     assert passed_on(stage) == [("D", message) for message in said]
 
 
-def test_in_a_waiting_round_it_is_passed_on_again() -> None:
+def test_resend_timer_repeats_relayed_messages() -> None:
     """Relayed messages can be lost too, so they are resent like the node's own."""
     stage = route(Stage("B").start(), C="D")
     stage.receive(A.round_change(1), C.round_change(1)).clear()
     assert passed_on(stage.fire(TimerKind.RESEND)) == [("D", C.round_change(1))]
 
 
-def test_a_liar_that_runs_through_rounds_is_not_amplified() -> None:
+def test_relaying_of_round_change_flood_is_limited_by_quota() -> None:
     stage = route(Stage("B").start(), D="AC").clear()
     stage.receive(*(D.round_change(round_) for round_ in range(1, 200)))
     assert len(passed_on(stage)) == 2 * RELAY_QUOTA
@@ -123,7 +123,7 @@ def test_a_liar_that_runs_through_rounds_is_not_amplified() -> None:
     assert passed_on(stage) == [(name, D.round_change(200)) for name in "AC"]
 
 
-def test_what_came_early_is_passed_on_when_its_height_begins() -> None:
+def test_buffered_messages_are_relayed_when_their_height_begins() -> None:
     following = block("B", "next", BLOCK.header)
     early = B.proposal(0, following), B.prepare(0, following.digest, height=2)
     stage = route(Stage("C").start(), B="D").receive(B.prepare(0, DIGEST))

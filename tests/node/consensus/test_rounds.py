@@ -40,25 +40,25 @@ HELD = certificate("ABC", 0, DIGEST)
 # --- round 0 ---
 
 
-def test_an_idle_height_begins_after_the_empty_block_period() -> None:
+def test_idle_height_starts_after_empty_block_period() -> None:
     stage = Stage("B").begin()
     assert stage.timeout_ms(TimerKind.START) == 5_000
 
 
-def test_a_transaction_begins_round_0_after_the_gathering_time() -> None:
+def test_pending_transaction_starts_round_0_after_batching_delay() -> None:
     stage = Stage("B").begin()
     stage.now_ms = 1_000
     assert stage.pending().timeout_ms(TimerKind.START) == 40
 
 
-def test_round_0_never_begins_before_the_minimum_interval() -> None:
+def test_round_0_never_starts_before_minimum_block_interval() -> None:
     stage = Stage("B").begin()
     stage.now_ms = 10
     assert stage.pending().timers[TimerKind.START].deadline_ms == 100
     assert Stage("B").begin(pending=True).timeout_ms(TimerKind.START) == 100
 
 
-def test_round_0_begins_in_the_same_step_where_nothing_is_to_be_waited_for() -> None:
+def test_round_0_starts_immediately_when_delays_are_zero() -> None:
     at_once = replace(CONFIG, gathering_ms=0, min_block_interval_ms=0)
     assert Stage("A", config=at_once).begin(pending=True).asked(BuildBlock)
     stage = Stage("A", config=at_once).begin()
@@ -66,7 +66,7 @@ def test_round_0_begins_in_the_same_step_where_nothing_is_to_be_waited_for() -> 
     assert TimerKind.START not in stage.timers
 
 
-def test_more_transactions_do_not_put_the_start_off() -> None:
+def test_more_transactions_do_not_delay_round_start() -> None:
     stage = Stage("B").begin()
     stage.now_ms = 1_000
     stage.pending()
@@ -77,19 +77,19 @@ def test_more_transactions_do_not_put_the_start_off() -> None:
     assert stage.pending().timers[TimerKind.START].deadline_ms == 5_000
 
 
-def test_the_proposer_of_round_0_builds_and_proposes() -> None:
+def test_round_0_proposer_builds_and_proposes_a_block() -> None:
     stage = Stage("A").start()
     assert stage.asked(BuildBlock) == [BuildBlock(1, 0, 0)]
     assert isinstance(stage.payloads()[0], Proposal)
 
 
-def test_the_others_wait_for_its_proposal() -> None:
+def test_non_proposer_waits_for_proposal_without_building() -> None:
     stage = Stage("B").start()
     assert stage.asked(BuildBlock) == []
     assert stage.timeout_ms() == 1_000
 
 
-def test_a_block_that_cannot_be_built_costs_the_round_and_halts_nothing() -> None:
+def test_failed_block_build_leads_to_round_change() -> None:
     stage = Stage("A", answers=False).start().built(None)
     assert stage.payloads() == []
     stage.fire(TimerKind.ROUND)
@@ -101,7 +101,7 @@ def test_a_block_built_too_late_is_not_proposed() -> None:
     assert stage.payloads() == [RoundChange(1, 1)]
 
 
-def test_the_proposer_follows_the_parents_coinbase() -> None:
+def test_next_proposer_is_the_validator_after_parent_coinbase() -> None:
     parent = block("B", "parent").header
     for name, proposes in (("C", True), ("D", False)):
         stage = Stage(name, answers=False).begin(parent, pending=True)
@@ -109,7 +109,7 @@ def test_the_proposer_follows_the_parents_coinbase() -> None:
         assert bool(stage.asked(BuildBlock)) is proposes
 
 
-def test_the_next_address_proposes_when_the_coinbase_left_the_set() -> None:
+def test_next_validator_proposes_when_parent_proposer_was_removed() -> None:
     parent = block("B", "parent").header
     stage = Stage("C", names="ACD", answers=False).begin(parent, pending=True)
     assert len(stage.fire(TimerKind.START).asked(BuildBlock)) == 1
@@ -118,7 +118,7 @@ def test_the_next_address_proposes_when_the_coinbase_left_the_set() -> None:
 # --- a proposer that missed its turns ---
 
 
-def test_a_proposer_that_missed_its_turns_is_waited_for_less() -> None:
+def test_proposal_timeout_shrinks_with_each_missed_proposer_turn() -> None:
     # B's turns follow A's, but C proposed those blocks, so B has missed its turns.
     parent = block("A", "parent").header
     waits = []
@@ -128,7 +128,7 @@ def test_a_proposer_that_missed_its_turns_is_waited_for_less() -> None:
     assert waits == [1_000, 500, 250, 140, 140]
 
 
-def test_its_proposal_when_it_does_come_gets_the_full_time() -> None:
+def test_arriving_proposal_restores_full_round_timeout() -> None:
     parent = block("A", "parent").header
     stage = Stage("C").begin(parent, pending=True, coinbases="ACDACDA")
     stage.fire(TimerKind.START)
@@ -136,7 +136,7 @@ def test_its_proposal_when_it_does_come_gets_the_full_time() -> None:
     assert stage.timeout_ms() == 1_000
 
 
-def test_one_turn_taken_ends_the_suspicion() -> None:
+def test_proposer_regains_full_timeout_after_one_successful_turn() -> None:
     parent = block("A", "parent").header
     stage = Stage("C").begin(parent, pending=True, coinbases="ACDACDABCDA")
     assert stage.fire(TimerKind.START).timeout_ms() == 1_000
@@ -152,7 +152,9 @@ def test_one_turn_taken_ends_the_suspicion() -> None:
         ("a change of rounds", 1_000),
     ],
 )
-def test_who_missed_a_turn_is_back_when_it_takes_part(signs: str, wait_ms: int) -> None:
+def test_proposer_that_missed_a_turn_regains_full_timeout_by_voting(
+    signs: str, wait_ms: int
+) -> None:
     stage, chain = Stage("C"), [block("A")]
     for name in "CDA":
         stage.begin(chain[-1].header)
@@ -172,7 +174,7 @@ def test_who_missed_a_turn_is_back_when_it_takes_part(signs: str, wait_ms: int) 
     assert stage.fire(TimerKind.START).timeout_ms() == wait_ms
 
 
-def test_a_proposer_in_a_hurry_builds_a_smaller_block() -> None:
+def test_proposer_with_shortened_timeout_builds_a_smaller_block() -> None:
     parent = block("A", "parent").header
     stage = Stage("B").begin(parent, pending=True, coinbases="ACDACDA")
     stage.fire(TimerKind.START)
@@ -182,13 +184,13 @@ def test_a_proposer_in_a_hurry_builds_a_smaller_block() -> None:
 # --- timeouts ---
 
 
-def test_a_round_that_takes_too_long_is_changed() -> None:
+def test_round_timeout_sends_round_change_and_advances_round() -> None:
     stage = Stage("B").start().fire(TimerKind.ROUND)
     assert stage.payloads() == [RoundChange(1, 1)]
     assert stage.round == 1
 
 
-def test_a_round_change_carries_what_was_prepared() -> None:
+def test_round_change_carries_prepared_certificate() -> None:
     stage = Stage("B").start()
     stage.receive(A.proposal(0, BLOCK), A.prepare(0, DIGEST), C.prepare(0, DIGEST))
     stage.clear().fire(TimerKind.ROUND)
@@ -206,13 +208,13 @@ def test_round_timers_double_up_to_the_cap() -> None:
     assert waits == [2_000, 4_000, 8_000, 8_000, 8_000, 8_000]
 
 
-def test_a_waiting_round_sends_its_messages_again() -> None:
+def test_resend_timer_rebroadcasts_round_change() -> None:
     stage = Stage("B").start().fire(TimerKind.ROUND).clear()
     stage.fire(TimerKind.RESEND).fire(TimerKind.RESEND)
     assert stage.asked(Broadcast) == [Broadcast(B.round_change(1))] * 2
 
 
-def test_a_timer_of_a_round_that_is_over_changes_nothing() -> None:
+def test_timer_from_previous_round_is_ignored() -> None:
     stage = Stage("B").start()
     timer = stage.timers[TimerKind.ROUND]
     stage.receive(A.round_change(1), C.round_change(1)).clear()
@@ -232,18 +234,18 @@ def test_a_timer_that_fires_before_its_deadline_is_set_again() -> None:
 # --- the f+1 jump ---
 
 
-def test_one_validator_that_is_further_is_not_followed() -> None:
+def test_single_validator_in_higher_round_does_not_cause_round_jump() -> None:
     stage = Stage("B").start().receive(C.round_change(5))
     assert stage.payloads() == []
     assert stage.round == 0
 
 
-def test_f_plus_one_that_are_further_are_followed() -> None:
+def test_f_plus_one_validators_in_higher_round_cause_round_jump() -> None:
     stage = Stage("B").start().receive(C.round_change(6), D.round_change(6))
     assert stage.payloads() == [RoundChange(1, 6)]
 
 
-def test_the_jump_goes_to_the_f_plus_first_largest_round() -> None:
+def test_round_jump_targets_highest_round_reached_by_f_plus_one() -> None:
     """Using the smallest higher round would let one faulty peer lower the target."""
     stage = Stage("A", names="ABCD").begin()
     stage.receive(B.round_change(1), C.round_change(4))
@@ -252,22 +254,22 @@ def test_the_jump_goes_to_the_f_plus_first_largest_round() -> None:
     assert stage.round == 4
 
 
-def test_one_liar_far_ahead_does_not_drag_the_target_up() -> None:
+def test_one_byzantine_validator_cannot_raise_round_jump_target() -> None:
     stage = Stage("A").begin().receive(B.round_change(10**9), C.round_change(2))
     assert stage.round == 2
 
 
-def test_the_latest_round_of_each_counts_once() -> None:
+def test_round_changes_from_one_validator_count_once_toward_jump() -> None:
     stage = Stage("B").start().receive(C.round_change(5), C.round_change(6))
     assert stage.round == 0
 
 
-def test_prepares_and_commits_tell_how_far_a_validator_is() -> None:
+def test_prepares_and_commits_in_higher_round_count_toward_round_jump() -> None:
     stage = Stage("B").start().receive(C.prepare(3, DIGEST), D.commit(3, DIGEST))
     assert stage.payloads() == [RoundChange(1, 3)]
 
 
-def test_seven_validators_follow_three() -> None:
+def test_round_jump_needs_three_of_seven_validators() -> None:
     stage = Stage("A", names="ABCDEFG").begin()
     stage.receive(B.round_change(2), C.round_change(2))
     assert stage.round == 0
@@ -288,7 +290,7 @@ def test_seven_validators_follow_three() -> None:
     ],
     ids=["no quorum", "one twice", "a stranger", "its own round", "round 0"],
 )
-def test_an_unjustified_round_change_counts_for_nothing(message: object) -> None:
+def test_unjustified_round_change_is_reported_and_not_counted(message: object) -> None:
     assert isinstance(message, type(B.round_change(1)))
     stage = Stage("A").begin().receive(message)
     assert len(stage.asked(ReportPeer)) == 1
@@ -296,7 +298,7 @@ def test_an_unjustified_round_change_counts_for_nothing(message: object) -> None
     assert stage.round == 0
 
 
-def test_prepares_of_another_block_prove_nothing() -> None:
+def test_round_change_with_prepares_for_another_block_is_reported() -> None:
     other = certificate("ABC", 0, block("A", "other").digest)
     honest = B.round_change(1, HELD)
     forged = type(honest)(honest.signed, other.prepares)
@@ -307,7 +309,7 @@ def test_prepares_of_another_block_prove_nothing() -> None:
 # --- the proposer of a later round ---
 
 
-def test_a_quorum_of_unprepared_round_changes_allows_a_fresh_block() -> None:
+def test_round_change_quorum_without_prepared_block_allows_new_block() -> None:
     stage = Stage("B", answers=False).start()
     stage.receive(A.round_change(1), C.round_change(1))
     assert stage.asked(BuildBlock) == [BuildBlock(1, 1, 0)]
@@ -317,7 +319,7 @@ def test_a_quorum_of_unprepared_round_changes_allows_a_fresh_block() -> None:
     assert message == B.proposal(1, fresh, round_changes("ABC", 1))
 
 
-def test_a_block_that_was_asked_for_in_an_earlier_turn_is_not_proposed() -> None:
+def test_block_built_for_an_earlier_round_is_not_proposed() -> None:
     stage = Stage("B", answers=False).start()
     stage.receive(A.round_change(1), C.round_change(1))
     stage.receive(A.round_change(5), C.round_change(5))
@@ -328,14 +330,14 @@ def test_a_block_that_was_asked_for_in_an_earlier_turn_is_not_proposed() -> None
     assert stage.payloads()[0] == Proposal(1, 5, block("B", "of round 5").digest)
 
 
-def test_less_than_a_quorum_allows_nothing() -> None:
+def test_proposer_does_not_build_without_round_change_quorum() -> None:
     stage = Stage("B", names="ABCDE", answers=False).start()  # f = 1, quorum 4
     stage.receive(A.round_change(1), C.round_change(1))
     assert stage.round == 1
     assert stage.asked(BuildBlock) == []
 
 
-def test_only_its_proposer_proposes_in_a_later_round() -> None:
+def test_non_proposer_does_not_propose_after_round_change_quorum() -> None:
     stage = Stage("C").start().receive(A.round_change(1), D.round_change(1))
     assert stage.payloads() == [RoundChange(1, 1)]
 
@@ -354,7 +356,7 @@ def test_the_block_of_the_highest_prepared_round_is_proposed_again() -> None:
     assert len(proposal.round_changes) == 3
 
 
-def test_a_withheld_prepared_block_is_left_out_once_the_others_are_a_quorum() -> None:
+def test_proposer_skips_withheld_block_given_an_unprepared_quorum() -> None:
     stage = Stage("B").begin()
     stage.receive(D.round_change(1, HELD), A.round_change(1))
     assert stage.asked(ObtainBlock) == [ObtainBlock(1, HELD.digest)]
@@ -364,9 +366,7 @@ def test_a_withheld_prepared_block_is_left_out_once_the_others_are_a_quorum() ->
     assert [s.payload for s in proposal.round_changes] == [RoundChange(1, 1)] * 3
 
 
-def test_a_lower_prepared_block_is_proposed_if_only_the_higher_header_is_known() -> (
-    None
-):
+def test_lower_prepared_block_is_proposed_if_higher_body_is_missing() -> None:
     lower, higher = block("A"), block("D", "withheld")
     stage = Stage("B").begin()
     stage.receive(D.round_change(5, certificate("ACD", 3, higher.digest)))
@@ -376,7 +376,7 @@ def test_a_lower_prepared_block_is_proposed_if_only_the_higher_header_is_known()
     assert stage.payloads()[0] == Proposal(1, 5, lower.digest)
 
 
-def test_an_altered_echo_does_not_replace_the_message_to_retransmit() -> None:
+def test_tampered_echo_does_not_replace_own_message_for_resend() -> None:
     stage = Stage("C").start().fire(TimerKind.ROUND)
     own = stage.sent[-1]
     assert isinstance(own, RoundChangeMessage)
@@ -384,14 +384,14 @@ def test_an_altered_echo_does_not_replace_the_message_to_retransmit() -> None:
     assert stage.clear().fire(TimerKind.RESEND).asked(Broadcast) == [Broadcast(own)]
 
 
-def test_a_block_that_is_known_is_proposed_again_at_once() -> None:
+def test_known_prepared_block_is_reproposed_without_fetching() -> None:
     stage = Stage("B").start().receive(A.proposal(0, BLOCK)).clear()
     stage.receive(A.round_change(1, HELD), D.round_change(1))
     assert stage.asked(ObtainBlock) == []
     assert stage.payloads()[:2] == [RoundChange(1, 1), Proposal(1, 1, DIGEST)]
 
 
-def test_what_arrives_while_building_does_not_change_the_justification() -> None:
+def test_round_change_during_block_build_does_not_alter_justification() -> None:
     stage = Stage("B", answers=False).start()
     stage.receive(A.round_change(1), C.round_change(1))
     stage.receive(D.round_change(1, HELD)).clear()
@@ -403,7 +403,7 @@ def test_what_arrives_while_building_does_not_change_the_justification() -> None
     assert judge.payloads() == [Prepare(1, 1, proposal.block.digest)]
 
 
-def test_blocks_of_later_rounds_are_smaller() -> None:
+def test_proposer_builds_smaller_blocks_in_later_rounds() -> None:
     halvings = []
     for round_ in (1, 5, 9):
         stage = Stage("B", answers=False).begin()
@@ -417,7 +417,7 @@ def test_blocks_of_later_rounds_are_smaller() -> None:
 # --- a proposal of a later round ---
 
 
-def test_a_justified_proposal_of_a_later_round_is_joined() -> None:
+def test_justified_proposal_for_later_round_moves_node_to_that_round() -> None:
     fresh = block("C", "fresh")
     stage = Stage("B").start().receive(C.proposal(2, fresh, round_changes("ACD", 2)))
     assert stage.round == 2
@@ -430,7 +430,7 @@ def test_a_proposal_of_an_earlier_round_is_not_prepared() -> None:
     assert stage.receive(A.proposal(0, BLOCK)).payloads() == []
 
 
-def test_prepares_of_an_earlier_round_lock_nothing() -> None:
+def test_prepare_quorum_from_earlier_round_does_not_lock_block() -> None:
     stage = Stage("B", answers=False).start().receive(A.proposal(0, BLOCK))
     stage.fire(TimerKind.ROUND).validated(DIGEST).clear()
     stage.receive(*(peer.prepare(0, DIGEST) for peer in (A, C, D)))
@@ -449,21 +449,21 @@ def lonely(rounds: int) -> Stage:
     return stage
 
 
-def test_a_returning_quorum_restarts_the_timer_at_its_base() -> None:
+def test_round_timer_resets_to_base_timeout_when_quorum_returns() -> None:
     stage = lonely(7)
     assert stage.timeout_ms() == 8_000
     stage.receive(A.round_change(7), C.round_change(7))
     assert stage.timeout_ms() == 1_000
 
 
-def test_it_restarts_once_a_round_however_often_they_say_so() -> None:
+def test_repeated_round_changes_reset_round_timer_only_once() -> None:
     stage = lonely(7).receive(A.round_change(7), C.round_change(7))
     stage.now_ms += 900
     stage.receive(A.round_change(7), C.round_change(7), D.round_change(7))
     assert stage.timeout_ms() == 100
 
 
-def test_rounds_that_fail_with_a_quorum_present_wait_longer_and_longer() -> None:
+def test_timeout_backs_off_when_rounds_fail_with_quorum_present() -> None:
     stage, waits = lonely(7), []
     for round_ in range(7, 13):
         stage.receive(A.round_change(round_), C.round_change(round_))
@@ -473,13 +473,13 @@ def test_rounds_that_fail_with_a_quorum_present_wait_longer_and_longer() -> None
     assert waits == [1_000, 2_000, 4_000, 8_000, 1_000, 8_000]
 
 
-def test_those_heard_long_ago_are_not_present() -> None:
+def test_validators_silent_for_too_long_do_not_count_as_present() -> None:
     stage = lonely(7).receive(A.round_change(9))
     stage.now_ms += 3_000
     assert stage.receive(C.round_change(7)).timeout_ms() == 5_000
 
 
-def test_a_round_that_cannot_have_a_quorum_moves_up_to_those_ahead() -> None:
+def test_timeout_jumps_to_higher_round_when_quorum_is_impossible() -> None:
     """D is down and A reached round 40 alone. B and C must join A to form a quorum."""
     stage = lonely(5).receive(A.round_change(40), C.round_change(5))
     assert stage.round == 5
@@ -487,20 +487,20 @@ def test_a_round_that_cannot_have_a_quorum_moves_up_to_those_ahead() -> None:
     assert stage.round == 40
 
 
-def test_a_liar_ahead_moves_nobody_while_a_quorum_is_here() -> None:
+def test_byzantine_high_round_is_ignored_while_quorum_is_present() -> None:
     stage = lonely(5)
     stage.receive(A.round_change(40), C.round_change(5), D.round_change(5))
     assert stage.fire(TimerKind.ROUND).round == 6
 
 
-def test_who_stands_still_in_an_early_round_is_not_counted_on() -> None:
+def test_validator_stuck_in_old_round_does_not_prevent_round_jump() -> None:
     """D is down, but other validators still relay its last message."""
     stage = lonely(5)
     stage.receive(A.round_change(40), C.round_change(5), D.round_change(3))
     assert stage.fire(TimerKind.ROUND).round == 40
 
 
-def test_who_is_one_round_behind_is_counted_on() -> None:
+def test_validator_one_round_behind_counts_toward_present_quorum() -> None:
     stage = lonely(5)
     stage.receive(A.round_change(40), C.round_change(5), D.round_change(4))
     assert stage.fire(TimerKind.ROUND).round == 6
@@ -520,23 +520,25 @@ def rounds_beside(ahead: int, behind: int, timeouts: int) -> list[int]:
 
 
 @pytest.mark.parametrize("behind", [0, 1])
-def test_who_attends_without_voting_keeps_nobody_from_those_ahead(behind: int) -> None:
+def test_present_but_non_voting_validator_does_not_block_round_jump(
+    behind: int,
+) -> None:
     assert rounds_beside(900, behind, 8) == [*range(6, 13), 900]
 
 
-def test_everybody_has_two_turns_before_the_next_step_up() -> None:
+def test_round_jumps_are_two_proposer_rotations_apart() -> None:
     """Otherwise a Byzantine validator far ahead could choose the proposer."""
     first = 12 + MAX_ROUND_JUMP
     expected = [*range(first, first + 8), first + 7 + MAX_ROUND_JUMP]
     assert rounds_beside(2**63, 0, 16)[7:] == expected
 
 
-def test_one_step_up_is_bounded() -> None:
+def test_round_jump_distance_is_capped() -> None:
     stage = lonely(5).receive(A.round_change(2**63), C.round_change(5))
     assert stage.fire(TimerKind.ROUND).round == 5 + MAX_ROUND_JUMP
 
 
-def test_the_messages_of_the_round_are_sent_to_a_peer_that_comes_back() -> None:
+def test_reconnected_peer_is_sent_own_votes_and_round_change() -> None:
     stage = Stage("B").start()
     stage.receive(A.proposal(0, BLOCK), A.prepare(0, DIGEST), C.prepare(0, DIGEST))
     stage.fire(TimerKind.ROUND).clear().connect("D")
@@ -552,7 +554,7 @@ def test_one_validator_far_ahead_causes_no_jump_from_round_zero() -> None:
     assert stage.fire(TimerKind.ROUND).round == 1
 
 
-def test_the_message_that_caused_a_jump_is_forwarded_until_a_quorum_follows() -> None:
+def test_message_that_caused_round_jump_is_resent_until_quorum_follows() -> None:
     lure = D.commit(900, HELD.digest)
     stage = Stage("B").start().fire(TimerKind.ROUND).receive(A.round_change(1), lure)
     assert stage.fire(TimerKind.ROUND).round == 900

@@ -13,9 +13,9 @@ from chandlery.node.consensus.messages import (
     RoundChange,
 )
 from chandlery.node.consensus.safety import (
-    Permit,
     SafetyRecord,
     SafetyState,
+    SigningDecision,
     SigningGuard,
 )
 from tests.node.consensus.one_engine import block, certificate
@@ -29,46 +29,46 @@ def guard(*payloads: Payload, held: PreparedCertificate | None = None) -> Signin
     """Return a guard that has signed these payloads."""
     made = SigningGuard(SafetyState())
     for payload in payloads:
-        assert made.permit(payload) is Permit.NEW
-        made.note(payload, held)
+        assert made.check_payload(payload) is SigningDecision.NEW
+        made.record_payload(payload, held)
     return made
 
 
 @pytest.mark.parametrize(
     ("signed", "asked", "expected"),
     [
-        ([], Prepare(1, 0, X), Permit.NEW),
-        ([Prepare(1, 0, X)], Prepare(1, 0, X), Permit.AGAIN),
-        ([Prepare(1, 0, X)], Prepare(1, 0, Y), Permit.NEVER),
-        ([Prepare(1, 0, X)], Commit(1, 0, X), Permit.NEW),
-        ([Prepare(1, 0, X)], Commit(1, 0, Y), Permit.NEVER),
-        ([Prepare(1, 0, X)], Proposal(1, 0, X), Permit.NEVER),
-        ([Proposal(1, 0, X)], Proposal(1, 0, Y), Permit.NEVER),
-        ([Proposal(1, 0, X)], Prepare(1, 0, X), Permit.NEW),
-        ([Proposal(1, 0, X)], Prepare(1, 0, Y), Permit.NEVER),
-        ([Commit(1, 0, X)], Prepare(1, 0, X), Permit.NEVER),
-        ([RoundChange(1, 2)], Prepare(1, 1, X), Permit.NEVER),
-        ([RoundChange(1, 2)], Commit(1, 0, X), Permit.NEVER),
-        ([RoundChange(1, 2)], RoundChange(1, 2, 0, X), Permit.NEVER),
-        ([RoundChange(1, 2)], RoundChange(1, 3), Permit.NEW),
-        ([RoundChange(1, 2)], Prepare(1, 2, X), Permit.NEW),
-        ([Prepare(1, 2, X)], RoundChange(1, 2), Permit.NEVER),
-        ([Prepare(2, 0, X)], Prepare(1, 5, X), Permit.NEVER),
-        ([Prepare(1, 5, X)], Prepare(2, 0, Y), Permit.NEW),
+        ([], Prepare(1, 0, X), SigningDecision.NEW),
+        ([Prepare(1, 0, X)], Prepare(1, 0, X), SigningDecision.AGAIN),
+        ([Prepare(1, 0, X)], Prepare(1, 0, Y), SigningDecision.NEVER),
+        ([Prepare(1, 0, X)], Commit(1, 0, X), SigningDecision.NEW),
+        ([Prepare(1, 0, X)], Commit(1, 0, Y), SigningDecision.NEVER),
+        ([Prepare(1, 0, X)], Proposal(1, 0, X), SigningDecision.NEVER),
+        ([Proposal(1, 0, X)], Proposal(1, 0, Y), SigningDecision.NEVER),
+        ([Proposal(1, 0, X)], Prepare(1, 0, X), SigningDecision.NEW),
+        ([Proposal(1, 0, X)], Prepare(1, 0, Y), SigningDecision.NEVER),
+        ([Commit(1, 0, X)], Prepare(1, 0, X), SigningDecision.NEVER),
+        ([RoundChange(1, 2)], Prepare(1, 1, X), SigningDecision.NEVER),
+        ([RoundChange(1, 2)], Commit(1, 0, X), SigningDecision.NEVER),
+        ([RoundChange(1, 2)], RoundChange(1, 2, 0, X), SigningDecision.NEVER),
+        ([RoundChange(1, 2)], RoundChange(1, 3), SigningDecision.NEW),
+        ([RoundChange(1, 2)], Prepare(1, 2, X), SigningDecision.NEW),
+        ([Prepare(1, 2, X)], RoundChange(1, 2), SigningDecision.NEVER),
+        ([Prepare(2, 0, X)], Prepare(1, 5, X), SigningDecision.NEVER),
+        ([Prepare(1, 5, X)], Prepare(2, 0, Y), SigningDecision.NEW),
     ],
 )
-def test_signatures_only_move_forward(
-    signed: list[Payload], asked: Payload, expected: Permit
+def test_guard_permits_signing_only_in_height_and_round_order(
+    signed: list[Payload], asked: Payload, expected: SigningDecision
 ) -> None:
-    assert guard(*signed).permit(asked) is expected
+    assert guard(*signed).check_payload(asked) is expected
 
 
-def test_the_guard_of_a_reread_log_permits_exactly_the_same() -> None:
+def test_guard_restored_from_log_makes_the_same_decisions() -> None:
     before = SigningGuard(SafetyState())
     records = [
-        before.note(Prepare(1, 0, X), None),
-        before.note(Commit(1, 0, X), HELD),
-        before.note(RoundChange(1, 1, 0, X), HELD),
+        before.record_payload(Prepare(1, 0, X), None),
+        before.record_payload(Commit(1, 0, X), HELD),
+        before.record_payload(RoundChange(1, 1, 0, X), HELD),
     ]
     after = SigningGuard(SafetyState(tuple(records)))
     assert after.prepared == HELD
@@ -80,65 +80,65 @@ def test_the_guard_of_a_reread_log_permits_exactly_the_same() -> None:
         Prepare(1, 0, Y),
         Commit(1, 0, X),
     ):
-        assert after.permit(payload) is before.permit(payload)
+        assert after.check_payload(payload) is before.check_payload(payload)
 
 
-def test_a_new_height_forgets_what_was_prepared() -> None:
+def test_new_height_clears_prepared_certificate() -> None:
     made = guard(Commit(1, 0, X), held=HELD)
-    made.note(Prepare(2, 0, Y), None)
+    made.record_payload(Prepare(2, 0, Y), None)
     assert made.prepared is None
 
 
-def test_a_log_of_several_heights_counts_by_its_newest() -> None:
+def test_guard_restores_newest_height_from_safety_log() -> None:
     old = SafetyRecord(1, 7, Commit(1, 7, X).code, X, HELD)
     new = SafetyRecord(2, 0, Prepare(2, 0, Y).code, Y, None)
     made = SigningGuard(SafetyState((old, new)))
     assert (made.height, made.round, made.prepared) == (2, 0, None)
-    assert made.permit(Prepare(2, 0, Y)) is Permit.AGAIN
-    assert made.permit(Prepare(1, 8, X)) is Permit.NEVER
+    assert made.check_payload(Prepare(2, 0, Y)) is SigningDecision.AGAIN
+    assert made.check_payload(Prepare(1, 8, X)) is SigningDecision.NEVER
 
 
-def test_of_two_certificates_of_a_height_the_newer_counts() -> None:
+def test_later_prepared_certificate_replaces_earlier_one() -> None:
     """A later round's lock replaces the earlier one, also after the log is reloaded."""
     made = SigningGuard(SafetyState())
     records = [
-        made.note(Commit(1, 0, X), HELD),
-        made.note(Commit(1, 3, Y), LATER),
-        made.note(RoundChange(1, 4, 3, Y), LATER),
+        made.record_payload(Commit(1, 0, X), HELD),
+        made.record_payload(Commit(1, 3, Y), LATER),
+        made.record_payload(RoundChange(1, 4, 3, Y), LATER),
     ]
     assert made.prepared == LATER
     assert SafetyState(tuple(records)).prepared == LATER
     assert SigningGuard(SafetyState(tuple(records))).prepared == LATER
 
 
-def test_the_later_certificate_counts_also_where_it_was_written_first() -> None:
+def test_later_certificate_wins_regardless_of_record_order() -> None:
     """Earlier releases wrote records in this order when several messages
     were queued.
     """
     made = SigningGuard(SafetyState())
-    change = made.note(RoundChange(1, 3, 0, X), HELD)
-    commit = made.note(Commit(1, 3, Y), LATER)
+    change = made.record_payload(RoundChange(1, 3, 0, X), HELD)
+    commit = made.record_payload(Commit(1, 3, Y), LATER)
     assert SigningGuard(SafetyState((commit, change))).prepared == LATER
 
 
-def test_a_round_change_resumes_only_with_its_own_prepares() -> None:
+def test_round_change_is_not_resent_after_its_certificate_is_replaced() -> None:
     """A COMMIT in the same round replaced the certificate that the
     ROUND_CHANGE cited.
     """
     made = guard(RoundChange(1, 3, 0, X), held=HELD)
-    made.note(Prepare(1, 3, Y), HELD)
-    made.note(Commit(1, 3, Y), LATER)
-    kinds = [type(draft.payload) for draft in made.drafts()]
+    made.record_payload(Prepare(1, 3, Y), HELD)
+    made.record_payload(Commit(1, 3, Y), LATER)
+    kinds = [type(draft.payload) for draft in made.latest_round_drafts()]
     assert kinds == [Prepare, Commit]
 
 
-def test_forbidding_a_height_is_news_once() -> None:
+def test_forbid_blocks_signing_and_returns_true_only_for_a_new_ban() -> None:
     made = guard()
-    assert made.forbid(5)
-    assert not made.forbid(5)
-    assert not made.forbid(4)
-    assert made.permit(Prepare(5, 0, X)) is Permit.NEVER
-    assert made.permit(Prepare(6, 0, X)) is Permit.NEW
+    assert made.forbid_signing(5)
+    assert not made.forbid_signing(5)
+    assert not made.forbid_signing(4)
+    assert made.check_payload(Prepare(5, 0, X)) is SigningDecision.NEVER
+    assert made.check_payload(Prepare(6, 0, X)) is SigningDecision.NEW
 
 
 @pytest.mark.parametrize(
@@ -153,11 +153,13 @@ def test_forbidding_a_height_is_news_once() -> None:
         (Prepare(0, 0, X), False),
     ],
 )
-def test_what_the_log_lacks_is_noticed(payload: Payload, lacks: bool) -> None:
-    assert guard(Prepare(1, 1, X)).lacks(payload) is lacks
+def test_guard_detects_signatures_missing_from_its_log(
+    payload: Payload, lacks: bool
+) -> None:
+    assert guard(Prepare(1, 1, X)).is_missing_from_log(payload) is lacks
 
 
-def test_a_record_without_its_digest_is_refused() -> None:
+def test_safety_record_without_digest_is_rejected() -> None:
     record = SafetyRecord(1, 0, Prepare(1, 0, X).code, None, None)
     with pytest.raises(ValueError, match="without a digest"):
         SigningGuard(SafetyState((record,)))
@@ -172,7 +174,7 @@ PAYLOADS = st.one_of(
 
 
 @given(st.lists(st.tuples(PAYLOADS, st.booleans()), max_size=30))
-def test_no_schedule_of_wishes_and_crashes_signs_a_contradiction(
+def test_guard_never_permits_conflicting_signatures_across_crashes(
     wishes: list[tuple[Payload, bool]],
 ) -> None:
     """At most one payload is signed per height, round and kind, and one block per
@@ -181,10 +183,10 @@ def test_no_schedule_of_wishes_and_crashes_signs_a_contradiction(
     made, log = SigningGuard(SafetyState()), list[SafetyRecord]()
     signed: dict[tuple[int, int, int], Payload] = {}
     for wish, crashes in wishes:
-        permit = made.permit(wish)
-        if permit is Permit.NEW:
-            log.append(made.note(wish, None))
-        if permit is not Permit.NEVER:
+        permit = made.check_payload(wish)
+        if permit is SigningDecision.NEW:
+            log.append(made.record_payload(wish, None))
+        if permit is not SigningDecision.NEVER:
             key = (wish.height, wish.round, wish.code)
             assert signed.setdefault(key, wish) == wish
         if crashes:
@@ -201,13 +203,13 @@ def test_no_schedule_of_wishes_and_crashes_signs_a_contradiction(
 @given(st.lists(st.tuples(PAYLOADS, st.sampled_from([None, HELD, LATER])), max_size=20))
 @example([(Commit(1, 0, X), HELD), (RoundChange(1, 1), None)])
 @example([(Commit(1, 0, X), HELD), (Prepare(2, 0, Y), None)])
-def test_in_one_life_the_guard_knows_what_a_restart_would_read_back(
+def test_guard_state_always_equals_state_restored_from_log(
     wishes: list[tuple[Payload, PreparedCertificate | None]],
 ) -> None:
     made, log = SigningGuard(SafetyState()), list[SafetyRecord]()
     for wish, held in wishes:
-        if made.permit(wish) is Permit.NEW:
-            log.append(made.note(wish, held))
+        if made.check_payload(wish) is SigningDecision.NEW:
+            log.append(made.record_payload(wish, held))
         newest = [r for r in log if r.height == log[-1].height]
         again = SigningGuard(SafetyState(tuple(newest)))
         known = (made.height, made.round, made.prepared)

@@ -12,7 +12,7 @@ from chandlery.node.consensus.events import TimerKind
 from chandlery.node.consensus.timers import (
     MAX_HALVINGS,
     MAX_MISSED_TURNS,
-    PROMPT_MARGIN_MS,
+    OFFLINE_PROPOSER_MARGIN_MS,
     EngineConfig,
     ProposerTimeouts,
     block_halvings,
@@ -31,7 +31,7 @@ from tests.node.consensus.one_engine import (
 
 
 @given(st.integers(0, 2**64), st.integers(1, 60_000), st.integers(1, 100))
-def test_a_round_timer_is_between_the_base_and_the_cap(
+def test_round_timeout_stays_between_base_and_maximum(
     round_: int, base_ms: int, factor: int
 ) -> None:
     """A timeout that overflowed to zero would cause a storm of round changes."""
@@ -40,21 +40,21 @@ def test_a_round_timer_is_between_the_base_and_the_cap(
     assert config.timeout_ms(round_ + 1) >= config.timeout_ms(round_)
 
 
-def test_a_cap_that_is_no_power_of_two_is_kept() -> None:
+def test_timeout_cap_need_not_be_a_power_of_two() -> None:
     config = replace(CONFIG, round_timeout_cap_factor=6)
     assert [config.timeout_ms(r) for r in range(5)] == [1000, 2000, 4000, 6000, 6000]
 
 
-def test_the_timers_come_from_the_genesis_file() -> None:
+def test_engine_timeouts_are_taken_from_consensus_config() -> None:
     consensus = ConsensusConfig(round_timeout_ms=700, gathering_ms=3)
-    config = EngineConfig.of(who("A"), consensus)
+    config = EngineConfig.from_consensus(who("A"), consensus)
     assert (config.round_timeout_ms, config.gathering_ms) == (700, 3)
     assert config.min_block_interval_ms == consensus.min_block_interval_ms
     assert config.empty_block_period_ms == consensus.empty_block_period_ms
     assert config.round_timeout_cap_factor == consensus.round_timeout_cap_factor
 
 
-def test_missed_turns_are_counted_from_the_newest_on() -> None:
+def test_missed_turns_are_counted_since_last_proposed_block() -> None:
     def missed(coinbases: str) -> int:
         return missed_turns([who(n) for n in coinbases], validators(), who("B"))
 
@@ -66,7 +66,7 @@ def test_missed_turns_are_counted_from_the_newest_on() -> None:
     assert missed("AC" * 40) == MAX_MISSED_TURNS
 
 
-def test_a_proposer_is_always_given_time_to_gather() -> None:
+def test_shortened_proposal_timeout_leaves_time_for_batching() -> None:
     assert CONFIG.proposal_timeout_ms(0) == 1_000
     assert CONFIG.proposal_timeout_ms(MAX_MISSED_TURNS) == 140
     quick = replace(CONFIG, round_timeout_ms=50)
@@ -78,43 +78,46 @@ def turns_of_b(*, signed: int, passed: tuple[int, ...]) -> ProposerTimeouts:
     `passed` but signed messages up to height `signed`.
     """
     turns = ProposerTimeouts()
-    turns.on_taken(who("A"), 100)
+    turns.on_turn_completed(who("A"), 100)
     for height in passed:
         turns.on_signed(who("B"), min(height, signed))
-        turns.on_passed(who("B"), height)
+        turns.on_turn_missed(who("B"), height)
     turns.on_signed(who("B"), signed)
     return turns
 
 
-def test_a_dead_proposer_is_waited_for_little_longer_than_the_others() -> None:
+def test_offline_proposer_timeout_is_usual_proposal_delay_plus_margin() -> None:
     dead = turns_of_b(signed=4, passed=(6,))
-    assert dead.wait_ms(CONFIG, who("B"), 1, 0) == 150 + PROMPT_MARGIN_MS
-    assert dead.wait_ms(CONFIG, who("A"), 0, 0) == CONFIG.round_timeout_ms
+    assert (
+        dead.proposal_wait_ms(CONFIG, who("B"), 1, 0)
+        == 150 + OFFLINE_PROPOSER_MARGIN_MS
+    )
+    assert dead.proposal_wait_ms(CONFIG, who("A"), 0, 0) == CONFIG.round_timeout_ms
 
 
-def test_a_proposer_that_signs_again_has_its_full_time() -> None:
+def test_proposer_that_signs_again_regains_full_timeout() -> None:
     back = turns_of_b(signed=4, passed=(6, 10, 14))
-    assert back.wait_ms(CONFIG, who("B"), 3, 0) < CONFIG.round_timeout_ms
+    assert back.proposal_wait_ms(CONFIG, who("B"), 3, 0) < CONFIG.round_timeout_ms
     back.on_signed(who("B"), 16)
-    assert back.wait_ms(CONFIG, who("B"), 3, 0) == CONFIG.round_timeout_ms
+    assert back.proposal_wait_ms(CONFIG, who("B"), 3, 0) == CONFIG.round_timeout_ms
 
 
-def test_a_proposer_that_is_there_and_silent_in_its_turns_is_waited_for_less() -> None:
+def test_timeout_shrinks_for_online_validator_that_never_proposes() -> None:
     def wait_ms(*passed: int) -> int:
         turns = turns_of_b(signed=passed[-1] + 1, passed=passed)
-        return turns.wait_ms(CONFIG, who("B"), len(passed), 0)
+        return turns.proposal_wait_ms(CONFIG, who("B"), len(passed), 0)
 
     assert [wait_ms(6), wait_ms(6, 10), wait_ms(6, 10, 14)] == [500, 250, 175]
 
 
-def test_blocks_shrink_to_a_sixteenth_and_no_further() -> None:
+def test_block_size_halves_per_round_down_to_one_sixteenth() -> None:
     assert [block_halvings(r, 0) for r in range(7)] == [0, 0, 1, 2, 3, 4, 4]
     assert block_halvings(10**12, 0) == MAX_HALVINGS
     assert block_halvings(0, 2) == 2
 
 
-def test_where_nobody_chose_the_time_between_blocks_the_driver_decides() -> None:
-    config = EngineConfig.following_need(who("A"), ConsensusConfig())
+def test_default_block_interval_leaves_pacing_to_the_driver() -> None:
+    config = EngineConfig.for_on_demand_blocks(who("A"), ConsensusConfig())
     assert (config.gathering_ms, config.min_block_interval_ms) == (0, 0)
     assert config.proposal_timeout_ms(MAX_MISSED_TURNS) == 250
     short = replace(config, round_timeout_ms=300)
@@ -124,15 +127,17 @@ def test_where_nobody_chose_the_time_between_blocks_the_driver_decides() -> None
 @pytest.mark.parametrize("interval_ms", [1, 99, 100, 250])
 def test_no_block_interval_is_special_on_a_new_network(interval_ms: int) -> None:
     consensus = replace(NEW_NETWORK, min_block_interval_ms=interval_ms)
-    config = EngineConfig.following_need(who("A"), consensus)
+    config = EngineConfig.for_on_demand_blocks(who("A"), consensus)
     assert (config.gathering_ms, config.min_block_interval_ms) == (0, interval_ms)
     assert config.proposal_floor_ms == 140
 
 
-def test_a_time_between_blocks_that_somebody_chose_holds() -> None:
+def test_explicit_block_interval_disables_on_demand_pacing() -> None:
     chosen = ConsensusConfig(min_block_interval_ms=250)
     own = who("A")
-    assert EngineConfig.following_need(own, chosen) == EngineConfig.of(own, chosen)
+    assert EngineConfig.for_on_demand_blocks(
+        own, chosen
+    ) == EngineConfig.from_consensus(own, chosen)
 
 
 # Timeouts grow when a busy machine finalizes blocks too slowly for them.
@@ -157,14 +162,14 @@ def final_after(*needed_ms: int) -> Stage:
     return stage.fire(TimerKind.START)
 
 
-def test_a_proposal_gives_the_round_its_full_time_again() -> None:
+def test_proposal_restarts_round_timer() -> None:
     stage = Stage("B", answers=False).start()
     stage.now_ms += 900
     assert stage.timeout_ms() == 100
     assert stage.receive(A.proposal(0, BLOCK)).timeout_ms() == 1_000
 
 
-def test_a_round_that_failed_with_its_proposal_doubles_the_next() -> None:
+def test_timeout_doubles_only_if_failed_round_had_a_proposal() -> None:
     stage = Stage("B", answers=False).start().receive(A.proposal(0, BLOCK))
     stage.fire(TimerKind.ROUND).receive(A.round_change(1), C.round_change(1))
     assert stage.timeout_ms() == 2_000
@@ -173,14 +178,14 @@ def test_a_round_that_failed_with_its_proposal_doubles_the_next() -> None:
     assert missing.timeout_ms() == 1_000
 
 
-def test_heights_wait_twice_as_long_as_the_last_block_needed() -> None:
+def test_round_timeout_adapts_to_twice_the_recent_block_time() -> None:
     assert final_after(500, 500, 500).timeout_ms() == 1_000
     assert final_after(501, 501, 501).timeout_ms() == 2_000
     assert final_after(1_600, 1_600, 1_600).timeout_ms() == 4_000
     assert final_after(60_000, 60_000, 60_000).timeout_ms() == 8_000
 
 
-def test_one_late_block_doubles_the_timers_once() -> None:
+def test_each_slow_block_at_most_doubles_the_timeout() -> None:
     """The block may have waited for offline validators, and the next proposer may be
     one.
     """
@@ -188,7 +193,7 @@ def test_one_late_block_doubles_the_timers_once() -> None:
     assert final_after(60_000, 60_000).timeout_ms() == 4_000
 
 
-def test_a_busy_machine_has_longer_to_build() -> None:
+def test_slow_blocks_extend_the_block_build_time_limit() -> None:
     """Otherwise blocks would shrink, and many small blocks cost more than a few large
     ones.
     """
@@ -197,11 +202,11 @@ def test_a_busy_machine_has_longer_to_build() -> None:
     assert busy.asked(BuildBlock) == [BuildBlock(4, 0, patience=3)]
 
 
-def test_one_quick_block_ends_it() -> None:
+def test_one_fast_block_resets_timeout_to_base() -> None:
     assert final_after(60_000, 60_000, 10).timeout_ms() == 1_000
 
 
-def test_a_block_that_came_by_sync_tells_nothing_of_the_time_it_needs() -> None:
+def test_synced_block_does_not_affect_adaptive_timeout() -> None:
     stage = Stage("B", answers=False).start().receive(A.proposal(0, BLOCK))
     stage.now_ms += 900
     other = block("A", "another")
@@ -211,7 +216,7 @@ def test_a_block_that_came_by_sync_tells_nothing_of_the_time_it_needs() -> None:
     )
 
 
-def test_a_round_0_that_waits_longer_than_the_base_sends_again() -> None:
+def test_round_0_with_extended_timeout_resends_messages() -> None:
     """Otherwise a lost COMMIT would cost the whole extended timeout."""
     following = block("B", "next", parent=block("A", "agreed").header)
     stage = final_after(900).clear().receive(B.proposal(0, following))
@@ -228,7 +233,7 @@ def in_round_1(of: str) -> Stage:
     return stage.fire(TimerKind.ROUND)
 
 
-def test_a_round_that_needs_those_above_ends_soon() -> None:
+def test_timeout_is_shortened_when_quorum_needs_higher_round_validator() -> None:
     stage = Stage("B").start().fire(TimerKind.ROUND)
     assert stage.receive(C.round_change(1)).timeout_ms() == 2_000
     assert stage.receive(A.round_change(3)).timeout_ms() == 500
@@ -237,13 +242,13 @@ def test_a_round_that_needs_those_above_ends_soon() -> None:
     assert stage.fire(TimerKind.ROUND).round == 3
 
 
-def test_one_above_that_is_not_needed_hurries_nobody() -> None:
+def test_higher_round_validator_does_not_shorten_timeout_given_quorum() -> None:
     stage = Stage("B").start().fire(TimerKind.ROUND)
     stage.receive(C.round_change(1), D.round_change(1), A.round_change(3))
     assert stage.timeout_ms() == 1_000
 
 
-def test_a_proposer_that_is_away_gets_no_longer_for_earlier_failures() -> None:
+def test_absent_proposer_gets_base_timeout_despite_earlier_failures() -> None:
     changes = [peer.round_change(1) for peer in (A, D)]
     away = in_round_1("C").receive(*changes)
     assert away.timeout_ms() == 1_000

@@ -248,11 +248,11 @@ TRACES = sorted((Path(__file__).parent / "traces").glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", TRACES, ids=lambda path: path.stem)
-def test_the_trace_is_the_recorded_one(
+def test_consensus_scenario_matches_golden_trace(
     path: Path, golden: Callable[[str, str], None]
 ) -> None:
     golden(f"traces/{path.name}", Script().run(path.read_text()))
 
 
-def test_there_are_traces() -> None:
+def test_at_least_eight_golden_traces_exist() -> None:
     assert len(TRACES) >= 8

@@ -33,7 +33,7 @@ class Asker:
     async def __call__(self, method: str, *params: Any) -> Any:
         """Return the call's result, or raise Asked on an error response."""
         request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": list(params)}
-        raw = await self.node.dispatcher.answer(orjson.dumps(request))
+        raw = await self.node.dispatcher.handle(orjson.dumps(request))
         assert raw is not None
         answer = orjson.loads(raw)
         if "error" in answer:

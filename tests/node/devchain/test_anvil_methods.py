@@ -42,7 +42,7 @@ async def test_trace_filter_selects_by_block_and_address():
         assert await ask("trace_get", inner["transactionHash"], ["0x0"]) == inner
 
 
-async def test_an_account_is_read_in_one_request(origin, door):
+async def test_get_account_and_get_account_info_return_all_fields(origin, door):
     await origin("anvil_setCode", AT, "0x60015f55")
     await origin.send(to=AT, value="0x5")
     proof = await origin("eth_getProof", AT, [], "latest")
@@ -70,7 +70,7 @@ async def test_a_synchronous_send_returns_the_receipt_once_it_is_mined():
         assert caught.value.code == 4
 
 
-async def test_the_chain_describes_itself():
+async def test_chain_reports_modules_capabilities_and_genesis_time():
     async with dev_chain(number=5) as ask:
         assert {"eth", "anvil", "trace", "rpc"} <= (await ask("rpc_modules")).keys()
         assert await ask("debug_getBadBlocks") == []

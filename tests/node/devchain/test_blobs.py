@@ -77,7 +77,7 @@ def test_web3_sends_a_transaction_with_a_blob(executor: str) -> None:
         assert traced["gas"] == receipt["gasUsed"]
 
 
-def test_blobs_that_are_not_those_of_the_transaction_are_refused(executor: str) -> None:
+def test_blob_transaction_with_invalid_kzg_proof_is_rejected(executor: str) -> None:
     raw = bytes(signed_with_a_blob().raw_transaction)
     at = raw.index(bytes(1_000)) + 500
     with DevChain(executor=executor) as chain:
@@ -90,8 +90,8 @@ def test_blobs_that_are_not_those_of_the_transaction_are_refused(executor: str) 
                 chain.request("eth_sendRawTransaction", "0x" + changed.hex())
 
 
-async def test_accounts_of_the_chain_send_blobs_as_anvil_takes_them() -> None:
-    made = Sidecar.of_blobs([bytes(BLOB_BYTES)])
+async def test_dev_accounts_sign_and_send_blobs_in_anvil_format() -> None:
+    made = Sidecar.from_blobs([bytes(BLOB_BYTES)])
     parts = {
         "commitments": ["0x" + each.hex() for each in made.commitments],
         "proofs": ["0x" + each.hex() for each in made.proofs],
@@ -115,7 +115,7 @@ async def test_accounts_of_the_chain_send_blobs_as_anvil_takes_them() -> None:
         assert sent == signed["tx"]["hash"]
 
 
-async def test_their_price_follows_what_blocks_hold() -> None:
+async def test_blob_base_fee_follows_blob_gas_usage() -> None:
     async with dev_chain(hardfork="cancun") as ask:
         for _ in range(60):
             receipt = await in_the_name_of_somebody(ask, 6)
@@ -136,7 +136,7 @@ async def test_their_price_follows_what_blocks_hold() -> None:
         assert await ask("eth_blobBaseFee") == "0x1"
 
 
-async def test_what_does_not_fit_into_a_block_waits_for_the_next() -> None:
+async def test_blobs_over_the_block_limit_wait_for_the_next_block() -> None:
     async with dev_chain(automine=False) as ask:
         await ask("anvil_impersonateAccount", RICH)
         await ask("anvil_setBalance", RICH, hex(10**24))
@@ -151,7 +151,9 @@ async def test_what_does_not_fit_into_a_block_waits_for_the_next() -> None:
 
 
 @pytest.mark.parametrize(("fork", "most"), [("cancun", 6), ("prague", 9), ("osaka", 6)])
-async def test_a_transaction_has_as_many_as_its_fork_lets(fork: str, most: int) -> None:
+async def test_blob_count_per_transaction_is_limited_by_hardfork(
+    fork: str, most: int
+) -> None:
     async with dev_chain(hardfork=fork) as ask:
         assert (await in_the_name_of_somebody(ask, most))["status"] == "0x1"
         with pytest.raises(Asked, match="too many blobs in transaction"):
@@ -165,7 +167,7 @@ async def test_a_transaction_has_as_many_as_its_fork_lets(fork: str, most: int) 
         assert schedule["max"] == (6 if fork == "cancun" else 9)
 
 
-async def test_calls_see_the_blobs_that_they_name() -> None:
+async def test_blobhash_returns_the_versioned_hashes_of_the_call() -> None:
     async with dev_chain() as ask:
         await ask("anvil_setCode", AT, "0x5f495f5260205ff3")
         request = {"to": AT, "blobVersionedHashes": [SOME_HASH]}
@@ -179,7 +181,7 @@ async def test_calls_see_the_blobs_that_they_name() -> None:
         assert block["blobGasUsed"] == hex(GAS_PER_BLOB)
 
 
-async def test_a_chain_with_blobs_can_be_led_back_and_repeated() -> None:
+async def test_blob_transactions_replay_identically_after_revert() -> None:
     async with dev_chain(hardfork="prague") as ask:
         kept = await ask("evm_snapshot")
         first = await in_the_name_of_somebody(ask, 9)
@@ -192,7 +194,7 @@ async def test_a_chain_with_blobs_can_be_led_back_and_repeated() -> None:
         assert (await ask.block())["excessBlobGas"] == expected["excessBlobGas"]
 
 
-async def test_there_are_none_before_cancun() -> None:
+async def test_blob_transactions_are_rejected_before_cancun() -> None:
     async with dev_chain(hardfork="shanghai") as ask:
         for request in ({"blobVersionedHashes": [SOME_HASH]}, {"blobs": [BLOB]}):
             with pytest.raises(Asked, match="transaction type not supported"):

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.devchain.node import dev_rpc
+from chandlery.node.devchain.node import dev_rpc_config
 from tests.node.devchain.asking import ETHER, Asked, Asker, dev_chain
 from tests.node.execution.assembler import code
 
@@ -23,7 +23,9 @@ async def ask() -> AsyncIterator[Asker]:
 
 
 @pytest.mark.parametrize("prefix", NAMES)
-async def test_accounts_are_what_was_set(ask: Asker, prefix: str) -> None:
+async def test_set_balance_nonce_code_and_storage_change_the_account(
+    ask: Asker, prefix: str
+) -> None:
     await ask(prefix + "setBalance", AT, hex(5 * ETHER))
     await ask(prefix + "setNonce", AT, "0x7")
     await ask(prefix + "setCode", AT, RETURNS_SLOT_0)
@@ -34,7 +36,7 @@ async def test_accounts_are_what_was_set(ask: Asker, prefix: str) -> None:
     assert int(await ask("eth_call", {"to": AT}, "latest"), 16) == 42
 
 
-async def test_edits_are_in_the_next_block_and_survive_it(ask: Asker) -> None:
+async def test_state_edits_persist_after_the_next_block(ask: Asker) -> None:
     await ask("anvil_setCode", AT, STORES_1)
     await ask("anvil_addBalance", AT, "0x5")
     await ask("anvil_addBalance", AT, "0x5")
@@ -45,7 +47,7 @@ async def test_edits_are_in_the_next_block_and_survive_it(ask: Asker) -> None:
     assert proof["storageProof"][0]["value"] == "0x1"
 
 
-async def test_storage_that_is_set_replaces_nothing_else(ask: Asker) -> None:
+async def test_set_storage_at_leaves_other_slots_unchanged(ask: Asker) -> None:
     await ask("anvil_setCode", AT, STORES_1)
     await ask.send(to=AT)
     await ask("anvil_setStorageAt", AT, "0x5", "0x9")
@@ -55,13 +57,13 @@ async def test_storage_that_is_set_replaces_nothing_else(ask: Asker) -> None:
     assert int(await ask("eth_getStorageAt", AT, "0x5", "latest"), 16) == 9
 
 
-async def test_old_blocks_do_not_see_edits(ask: Asker) -> None:
+async def test_state_edits_do_not_affect_older_blocks(ask: Asker) -> None:
     await ask("evm_mine")
     await ask("anvil_setBalance", AT, "0x9")
     assert await ask("eth_getBalance", AT, "0x0") == "0x0"
 
 
-async def test_an_impersonated_contract_sends(ask: Asker) -> None:
+async def test_impersonated_contract_can_send_transactions(ask: Asker) -> None:
     await ask("anvil_setCode", AT, STORES_1)
     await ask("anvil_setBalance", AT, hex(ETHER))
     request = {"from": AT, "to": TO, "value": "0x3"}
@@ -77,7 +79,7 @@ async def test_an_impersonated_contract_sends(ask: Asker) -> None:
         await ask("eth_sendTransaction", request)
 
 
-async def test_anyone_is_impersonated_when_asked(ask: Asker) -> None:
+async def test_auto_impersonation_allows_sending_from_any_account(ask: Asker) -> None:
     await ask("anvil_setBalance", AT, hex(ETHER))
     await ask("anvil_autoImpersonateAccount", True)
     receipt = await ask.send(**{"from": AT, "to": TO, "value": "0x1"})
@@ -87,7 +89,7 @@ async def test_anyone_is_impersonated_when_asked(ask: Asker) -> None:
     assert (await ask("eth_getTransactionReceipt", sent))["from"] == AT
 
 
-async def test_the_mark_of_impersonation_cannot_be_sent_as_raw_bytes(
+async def test_impersonated_transaction_is_rejected_as_raw_transaction(
     ask: Asker,
 ) -> None:
     await ask("anvil_setBalance", AT, hex(ETHER))
@@ -99,7 +101,7 @@ async def test_the_mark_of_impersonation_cannot_be_sent_as_raw_bytes(
         await ask("eth_sendRawTransaction", raw)
 
 
-async def test_a_snapshot_brings_everything_back(ask: Asker) -> None:
+async def test_revert_restores_state_height_time_and_coinbase(ask: Asker) -> None:
     snapshot = await ask("evm_snapshot")
     before = await ask.block()
     await ask("anvil_setBalance", AT, "0x5")
@@ -120,7 +122,7 @@ async def test_a_snapshot_brings_everything_back(ask: Asker) -> None:
     assert passed < 1_000
 
 
-async def test_a_snapshot_is_used_once_and_voids_later_ones(ask: Asker) -> None:
+async def test_revert_consumes_the_snapshot_and_all_later_ones(ask: Asker) -> None:
     first, second = await ask("evm_snapshot"), await ask("evm_snapshot")
     assert first != second
     assert await ask("evm_revert", first) is True
@@ -128,7 +130,7 @@ async def test_a_snapshot_is_used_once_and_voids_later_ones(ask: Asker) -> None:
     assert await ask("evm_revert", first) is False
 
 
-async def test_edits_between_snapshots_come_back_one_by_one(ask: Asker) -> None:
+async def test_nested_snapshots_restore_edits_in_reverse_order(ask: Asker) -> None:
     snapshots = []
     for balance in range(3):
         await ask("anvil_setBalance", AT, hex(balance))
@@ -139,7 +141,7 @@ async def test_edits_between_snapshots_come_back_one_by_one(ask: Asker) -> None:
         assert await ask.balance(AT) == balance
 
 
-async def test_waiting_transactions_come_back_with_a_snapshot(ask: Asker) -> None:
+async def test_revert_restores_pending_transactions(ask: Asker) -> None:
     await ask("evm_setAutomine", False)
     sent = await ask("eth_sendTransaction", {"from": ask.accounts[0], "to": TO})
     snapshot = await ask("evm_snapshot")
@@ -150,21 +152,21 @@ async def test_waiting_transactions_come_back_with_a_snapshot(ask: Asker) -> Non
     assert (await ask("eth_getTransactionReceipt", sent))["status"] == "0x1"
 
 
-async def test_a_thousand_resets_leave_nothing_behind(ask: Asker) -> None:
+async def test_repeated_snapshot_and_revert_leaks_no_state(ask: Asker) -> None:
     executor = ask.node.chain.executor
-    sizes = [executor.held]
+    sizes = [executor.retained_counts]
     for turn in range(1_000):
         snapshot = await ask("evm_snapshot")
         at = f"0x{turn + 1:040x}"
         await ask("anvil_setCode", at, f"0x60{turn % 256:02x}00")
         await ask("anvil_setStorageAt", at, hex(turn), "0x5")
-        assert executor.held > sizes[0]
+        assert executor.retained_counts > sizes[0]
         await ask("evm_revert", snapshot)
-        sizes.append(executor.held)
+        sizes.append(executor.retained_counts)
     assert len(set(sizes)) == 1
 
 
-async def test_blocks_are_rolled_back(ask: Asker) -> None:
+async def test_anvil_rollback_removes_the_newest_blocks(ask: Asker) -> None:
     await ask.send(to=TO, value="0x1")
     await ask("anvil_setBalance", AT, "0x5")
     await ask.send(to=TO, value="0x1")
@@ -175,7 +177,7 @@ async def test_blocks_are_rolled_back(ask: Asker) -> None:
         await ask("anvil_rollback", 2)
 
 
-async def test_time_and_gas_limit_go_on_from_the_block_that_is_left(ask: Asker) -> None:
+async def test_rollback_resets_time_and_gas_limit_to_the_new_head(ask: Asker) -> None:
     left = await ask.block()
     await ask("evm_setBlockGasLimit", "0x1000000")
     await ask("evm_increaseTime", 10**6)
@@ -188,7 +190,7 @@ async def test_time_and_gas_limit_go_on_from_the_block_that_is_left(ask: Asker) 
     assert int(after["timestamp"], 16) - int(left["timestamp"], 16) in range(1, 60)
 
 
-async def test_what_waits_is_in_no_block_of_a_reorganisation(ask: Asker) -> None:
+async def test_reorg_does_not_mine_pending_transactions(ask: Asker) -> None:
     await ask("anvil_mine", 2)
     await ask("evm_setAutomine", False)
     sent = await ask("eth_sendTransaction", {"from": ask.accounts[0], "to": TO})
@@ -201,7 +203,7 @@ async def test_what_waits_is_in_no_block_of_a_reorganisation(ask: Asker) -> None
     assert (await ask("eth_getTransactionReceipt", sent))["blockNumber"] == "0x3"
 
 
-async def test_a_reorganisation_gives_other_blocks_of_the_same_heights(
+async def test_reorg_replaces_blocks_and_keeps_the_height(
     ask: Asker,
 ) -> None:
     await ask.send(to=TO, value="0x1")
@@ -214,7 +216,7 @@ async def test_a_reorganisation_gives_other_blocks_of_the_same_heights(
     assert await ask.balance(TO) == 1
 
 
-async def test_a_reorganisation_puts_transactions_into_the_blocks_named(
+async def test_reorg_includes_given_transactions_in_given_blocks(
     ask: Asker,
 ) -> None:
     request = {"from": ask.accounts[1], "to": TO, "value": "0x7"}
@@ -238,7 +240,7 @@ async def test_a_reorganisation_puts_transactions_into_the_blocks_named(
             await ask("anvil_reorg", 2, pairs)
 
 
-async def test_time_moves_on_from_the_newest_block_also_when_it_is_ahead(
+async def test_increase_time_counts_from_head_timestamp_ahead_of_clock(
     ask: Asker,
 ) -> None:
     for _ in range(5):
@@ -258,14 +260,14 @@ async def test_the_chain_id_can_be_changed(ask: Asker) -> None:
     assert found["transactions"][0]["chainId"] == hex(4_242)
 
 
-async def test_a_reset_begins_again(ask: Asker) -> None:
+async def test_reset_returns_to_the_genesis_block(ask: Asker) -> None:
     genesis = await ask.block()
     await ask.send(to=TO, value="0x1")
     await ask("hardhat_reset")
     assert await ask.block() == genesis
 
 
-async def test_the_node_says_what_it_is() -> None:
+async def test_node_info_and_metadata_report_hardfork_and_chain_id() -> None:
     async with dev_chain(compat="anvil", chain_id=7) as ask:
         assert (await ask("web3_clientVersion")).startswith("anvil/")
         info = await ask("anvil_nodeInfo")
@@ -282,7 +284,7 @@ async def test_the_node_says_what_it_is() -> None:
         (True, "0x00", "0x1"),  # The gas payment is lost.
     ],
 )
-async def test_an_account_may_have_all_ether_there_can_be(
+async def test_account_can_hold_the_maximum_uint256_balance(
     ask: Asker, coinbase: bool, runs: str, status: str
 ) -> None:
     most = hex(2**256 - 1)
@@ -304,7 +306,7 @@ async def test_an_account_may_have_all_ether_there_can_be(
 # With --compat hardhat the chain does what Hardhat's network-helpers expect.
 
 
-async def test_zero_may_be_what_the_helpers_leave_of_0x00() -> None:
+async def test_hardhat_mode_accepts_bare_0x_as_zero() -> None:
     async with dev_chain(compat="hardhat") as ask:
         await ask("hardhat_setBalance", AT, hex(ETHER))
         await ask("hardhat_setBalance", AT, "0x")
@@ -318,7 +320,7 @@ async def test_zero_may_be_what_the_helpers_leave_of_0x00() -> None:
             await ask("hardhat_setBalance", AT, "0x")
 
 
-async def test_an_interval_leaves_instant_mining_on() -> None:
+async def test_hardhat_interval_mining_keeps_automine_enabled() -> None:
     async with dev_chain(compat="hardhat") as ask:
         await ask("evm_setIntervalMining", 60_000)
         assert await ask("hardhat_getAutomine")
@@ -330,11 +332,11 @@ async def test_an_interval_leaves_instant_mining_on() -> None:
         assert not await ask("hardhat_getAutomine")
 
 
-async def test_a_reset_leaves_a_fork(
+async def test_hardhat_reset_without_arguments_stops_forking(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    rpc = dev_rpc(port=0)
+    rpc = dev_rpc_config(port=0)
     async with dev_chain(rpc=rpc) as origin, dev_chain(compat="hardhat") as ask:
         await origin("anvil_mine", "0x3")
         url = await origin.node.serve()
@@ -349,7 +351,7 @@ async def test_a_reset_leaves_a_fork(
             assert (await ask.height(), await ask.balance(AT)) == (0, 0)
 
 
-async def test_what_is_not_there_is_left_out() -> None:
+async def test_hardhat_mode_omits_fork_metadata_and_rejects_zero_gas_limit() -> None:
     async with dev_chain(compat="hardhat") as ask:
         assert "forkedNetwork" not in await ask("hardhat_metadata")
         with pytest.raises(Asked, match="greater than 0"):
@@ -366,7 +368,7 @@ TOKEN = code(
 )
 
 
-async def test_tokens_are_dealt_wherever_their_contract_keeps_them() -> None:
+async def test_erc20_cheats_set_token_balance_and_allowance() -> None:
     async with dev_chain() as ask:
         token, (owner, spender, *_) = "0x" + "7a" * 20, ask.accounts
         await ask("anvil_setCode", token, "0x" + TOKEN.hex())

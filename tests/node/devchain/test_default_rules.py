@@ -33,7 +33,7 @@ async def rules_of(ask):
         ({"hardfork": "prague"}, ("prague", False)),
     ],
 )
-async def test_a_chain_has_its_rules_also_after_a_restart(settings, rules, tmp_path):
+async def test_chain_keeps_its_hardfork_rules_after_restart(settings, rules, tmp_path):
     async with dev_chain(directory=tmp_path, **settings) as ask:
         assert await rules_of(ask) == rules
     for later in ({}, {"hardfork": "osaka"}):
@@ -42,7 +42,7 @@ async def test_a_chain_has_its_rules_also_after_a_restart(settings, rules, tmp_p
 
 
 @pytest.mark.parametrize("fork", ["prague", "osaka"])
-async def test_a_fork_has_the_rules_of_its_origin_also_offline(caches, fork):
+async def test_fork_uses_upstream_hardfork_rules_even_offline(caches, fork):
     async with dev_chain(hardfork=fork) as origin:
         await origin("anvil_mine")
         door = Door(origin)

@@ -51,7 +51,7 @@ async def test_a_dump_is_loaded_into_another_chain(ask: Asker) -> None:
         )
 
 
-async def test_a_loaded_dump_brings_its_height_by_empty_blocks(ask: Asker) -> None:
+async def test_loading_a_dump_advances_height_with_empty_blocks(ask: Asker) -> None:
     await ask.send(to=TO, value="0x8")
     await ask("anvil_mine", 2)
     dump = await ask("anvil_dumpState")
@@ -67,7 +67,7 @@ async def test_a_loaded_dump_brings_its_height_by_empty_blocks(ask: Asker) -> No
     assert (await ask.height(), await ask.balance(TO)) == (4, 8)
 
 
-async def test_what_waits_and_what_is_sent_meanwhile_has_a_nonce_each(
+async def test_transactions_sent_during_state_load_get_distinct_nonces(
     ask: Asker,
 ) -> None:
     await ask("evm_setAutomine", False)
@@ -82,7 +82,7 @@ async def test_what_waits_and_what_is_sent_meanwhile_has_a_nonce_each(
     assert len(set(sent)) == len(sent)
 
 
-async def test_an_account_that_was_emptied_is_empty_where_the_dump_is_loaded(
+async def test_loaded_dump_restores_zero_balance_of_emptied_account(
     ask: Asker,
 ) -> None:
     await ask("anvil_setBalance", ask.accounts[5], "0x0")
@@ -93,7 +93,7 @@ async def test_an_account_that_was_emptied_is_empty_where_the_dump_is_loaded(
     assert await ask.balance(ask.accounts[5]) == 0
 
 
-async def test_a_dump_has_the_form_of_anvils(ask: Asker) -> None:
+async def test_dump_uses_the_anvil_format(ask: Asker) -> None:
     dump = bytes.fromhex((await ask("anvil_dumpState"))[2:])
     document = json.loads(gzip.decompress(dump))
     account = document["accounts"][ask.accounts[0]]
@@ -107,13 +107,13 @@ async def test_a_dump_has_the_form_of_anvils(ask: Asker) -> None:
 
 
 @pytest.mark.parametrize("bad", ["0x", "0x1f8b00", "0x7b7d", "0x5b5d"])
-async def test_what_is_no_dump_is_refused(ask: Asker, bad: str) -> None:
+async def test_malformed_dump_is_rejected(ask: Asker, bad: str) -> None:
     with pytest.raises(Asked, match="not a state dump") as caught:
         await ask("anvil_loadState", bad)
     assert caught.value.code == -32602
 
 
-async def test_accounts_go_on_from_the_higher_nonce(ask: Asker) -> None:
+async def test_loading_a_dump_keeps_the_higher_account_nonce(ask: Asker) -> None:
     creation = {"data": CREATION, "gas": "0x186a0"}
     first = await ask.send(**creation)
     dump = await ask("anvil_dumpState")
@@ -130,7 +130,7 @@ async def test_accounts_go_on_from_the_higher_nonce(ask: Asker) -> None:
     assert await ask.number("eth_getTransactionCount", AT, "latest") == 7
 
 
-async def test_time_goes_on_from_a_later_dump(ask: Asker) -> None:
+async def test_loading_a_dump_only_moves_time_forward(ask: Asker) -> None:
     await ask("evm_increaseTime", 10**6)
     await ask("evm_mine")
     dump = await ask("anvil_dumpState")
@@ -145,7 +145,7 @@ async def test_time_goes_on_from_a_later_dump(ask: Asker) -> None:
         assert int((await other.block())["timestamp"], 16) > then
 
 
-async def test_over_http_it_takes_dumps_of_any_size_that_it_makes() -> None:
+async def test_large_dump_round_trips_over_http() -> None:
     settings = DevSettings()
     async with dev_chain(rpc=replace(settings.rpc, port=0)) as ask:
         code = "0x" + random.Random(1).randbytes(900_000).hex()
@@ -164,7 +164,7 @@ async def test_over_http_it_takes_dumps_of_any_size_that_it_makes() -> None:
         await asyncio.to_thread(there_and_back)
 
 
-async def test_a_state_that_could_not_be_loaded_is_not_dumped(
+async def test_dumping_state_over_the_size_limit_is_rejected(
     ask: Asker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dumps, "MAX_DUMP_BYTES", 1_000)
@@ -187,11 +187,11 @@ async def test_a_state_that_could_not_be_loaded_is_not_dumped(
         ({"accounts": [1]}, "no accounts"),
     ],
 )
-async def test_a_dump_is_refused_before_it_takes_much(
+async def test_oversized_dump_is_rejected_on_load(
     ask: Asker, monkeypatch: pytest.MonkeyPatch, document: Any, reason: str
 ) -> None:
     monkeypatch.setattr(dumps, "MAX_DUMP_BYTES", 1_000)
-    monkeypatch.setattr(dumps, "SPARE_VALUES", 100)
+    monkeypatch.setattr(dumps, "BASE_VALUE_ALLOWANCE", 100)
     with pytest.raises(Asked, match=f"not a state dump: .*{reason}") as caught:
         await ask("anvil_loadState", packed(document))
     assert caught.value.code == -32602

@@ -39,7 +39,7 @@ async def count(ask: Asker, counter: str, block: str = "latest") -> int:
     return await ask.number("eth_getStorageAt", counter, "0x0", block)
 
 
-async def test_a_fork_goes_on_where_the_other_chain_was(
+async def test_fork_continues_from_upstream_head_and_state(
     origin: Asker, door: Door
 ) -> None:
     counter = await deployed(origin, COUNTER)
@@ -56,7 +56,9 @@ async def test_a_fork_goes_on_where_the_other_chain_was(
         assert int(made["number"], 16) == 3
 
 
-async def test_the_second_run_asks_the_node_nothing(origin: Asker, door: Door) -> None:
+async def test_second_run_uses_cache_and_sends_no_upstream_requests(
+    origin: Asker, door: Door
+) -> None:
     counter = await deployed(origin, COUNTER)
     sent = (await origin.send(to=counter))["transactionHash"]
     told = []
@@ -76,7 +78,9 @@ async def test_the_second_run_asks_the_node_nothing(origin: Asker, door: Door) -
     assert not door.asked
 
 
-async def test_it_goes_on_without_the_node(origin: Asker, door: Door) -> None:
+async def test_cached_fork_works_while_upstream_is_offline(
+    origin: Asker, door: Door
+) -> None:
     counter = await deployed(origin, COUNTER)
     async with dev_chain(fork=fork(door)) as ask:
         await ask.send(to=counter)
@@ -88,7 +92,7 @@ async def test_it_goes_on_without_the_node(origin: Asker, door: Door) -> None:
             await ask.balance(CLOSED_PORT)
 
 
-async def test_the_newest_logs_are_those_of_the_forked_block(
+async def test_latest_logs_are_those_of_the_forked_block(
     origin: Asker, door: Door
 ) -> None:
     counter = await deployed(origin, COUNTER)
@@ -102,7 +106,9 @@ async def test_the_newest_logs_are_those_of_the_forked_block(
         assert await ask("eth_getLogs", {}) == []
 
 
-async def test_history_is_one_across_the_border(origin: Asker, door: Door) -> None:
+async def test_history_queries_span_upstream_and_local_blocks(
+    origin: Asker, door: Door
+) -> None:
     counter = await deployed(origin, COUNTER)
     old = [(await origin.send(to=counter))["transactionHash"] for _ in range(2)]
     async with dev_chain(fork=fork(door, 2)) as ask:
@@ -128,7 +134,9 @@ async def test_history_is_one_across_the_border(origin: Asker, door: Door) -> No
         assert await ask("eth_getFilterLogs", name) == logs
 
 
-async def test_blockhash_knows_the_other_chain(origin: Asker, door: Door) -> None:
+async def test_blockhash_returns_upstream_block_hashes(
+    origin: Asker, door: Door
+) -> None:
     teller = await deployed(origin, LATEST_HASH)
     await origin("anvil_mine", "0x3")
     async with dev_chain(fork=fork(door)) as ask:
@@ -139,7 +147,9 @@ async def test_blockhash_knows_the_other_chain(origin: Asker, door: Door) -> Non
         )
 
 
-async def test_reset_revert_and_rollback_lead_back(origin: Asker, door: Door) -> None:
+async def test_reset_revert_and_rollback_work_on_a_fork(
+    origin: Asker, door: Door
+) -> None:
     counter = await deployed(origin, COUNTER)
     async with dev_chain(fork=fork(door)) as ask:
         await ask.send(to=counter)
@@ -159,7 +169,9 @@ async def test_reset_revert_and_rollback_lead_back(origin: Asker, door: Door) ->
             await ask("anvil_rollback", 1)
 
 
-async def test_what_is_set_to_nothing_is_nothing(origin: Asker, door: Door) -> None:
+async def test_values_set_to_zero_override_upstream_state(
+    origin: Asker, door: Door
+) -> None:
     counter = await deployed(origin, COUNTER)
     await origin.send(to=counter)
     await origin.send(to=CLOSED_PORT, value="0x5")
@@ -172,9 +184,7 @@ async def test_what_is_set_to_nothing_is_nothing(origin: Asker, door: Door) -> N
         assert (await ask.balance(CLOSED_PORT), await count(ask, counter)) == (0, 0)
 
 
-async def test_anybody_of_the_other_chain_is_impersonated(
-    origin: Asker, door: Door
-) -> None:
+async def test_upstream_account_can_be_impersonated(origin: Asker, door: Door) -> None:
     await origin.send(to=CLOSED_PORT, value=hex(ETHER))
     async with dev_chain(fork=fork(door)) as ask:
         await ask("anvil_impersonateAccount", CLOSED_PORT)
@@ -185,9 +195,7 @@ async def test_anybody_of_the_other_chain_is_impersonated(
         assert await ask.balance(CLOSED_PORT) < ETHER
 
 
-async def test_a_reset_moves_to_another_block_and_chain(
-    origin: Asker, door: Door
-) -> None:
+async def test_reset_can_fork_another_block_or_chain(origin: Asker, door: Door) -> None:
     counter = await deployed(origin, COUNTER)
     await origin.send(to=counter)
     async with dev_chain(chain_id=7) as ask:
@@ -203,7 +211,7 @@ async def test_a_reset_moves_to_another_block_and_chain(
 
 
 @pytest.mark.parametrize("is_helpful", [True, False])
-async def test_a_long_way_through_storage_takes_few_requests(
+async def test_long_storage_walk_needs_few_upstream_requests(
     origin: Asker, door: Door, is_helpful: bool
 ) -> None:
     walker = await deployed(origin, WALKER)
@@ -224,7 +232,7 @@ async def test_a_long_way_through_storage_takes_few_requests(
             assert door.requests - before < STEPS / 2
 
 
-async def test_a_contract_and_its_slots_need_no_access_list(
+async def test_simple_call_does_not_request_an_upstream_access_list(
     origin: Asker, door: Door
 ) -> None:
     counter = await deployed(origin, COUNTER)
@@ -237,7 +245,7 @@ async def test_a_contract_and_its_slots_need_no_access_list(
     assert "eth_createAccessList" not in asked
 
 
-async def test_a_fork_in_a_directory_goes_on(
+async def test_fork_in_a_directory_resumes_after_restart(
     origin: Asker, door: Door, tmp_path: Path
 ) -> None:
     counter = await deployed(origin, COUNTER)
@@ -260,7 +268,9 @@ async def test_a_fork_in_a_directory_goes_on(
                 pass
 
 
-async def test_traces_dumps_and_proofs_of_a_fork(origin: Asker, door: Door) -> None:
+async def test_fork_supports_traces_dumps_and_metadata(
+    origin: Asker, door: Door
+) -> None:
     counter = await deployed(origin, COUNTER)
     await origin.send(to=counter)
     async with dev_chain(fork=fork(door)) as ask, dev_chain() as plain:

@@ -76,7 +76,7 @@ def status(number: int, text: str = "") -> Answer:
         (lambda _: web.json_response([]), "does not answer as an Ethereum node does"),
     ],
 )
-async def test_the_cause_is_named_and_the_key_is_not(
+async def test_upstream_error_names_the_cause_and_hides_the_api_key(
     door: Door, answer: Answer, said: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -88,9 +88,7 @@ async def test_the_cause_is_named_and_the_key_is_not(
     assert KEY not in str(failed.value) + caplog.text
 
 
-async def test_a_key_that_the_node_repeats_stays_secret(
-    door: Door, caches: Any
-) -> None:
+async def test_api_key_echoed_by_upstream_is_redacted(door: Door, caches: Any) -> None:
     door.instead = errors(-32000, f"project {KEY} has no archive")
     with pytest.raises(RemoteFailed, match=re.escape("project *** has no archive")):
         async with dev_chain(fork=quick(door)):
@@ -101,7 +99,7 @@ async def test_a_key_that_the_node_repeats_stays_secret(
         assert file.is_dir() or KEY.encode() not in file.read_bytes()
 
 
-async def test_a_node_that_recovers_is_asked_again(door: Door) -> None:
+async def test_request_is_retried_after_429_and_503(door: Door) -> None:
     refused = iter((429, 503))
 
     def twice(_: list[dict[str, Any]]) -> web.Response | None:
@@ -114,7 +112,7 @@ async def test_a_node_that_recovers_is_asked_again(door: Door) -> None:
 
 
 @pytest.mark.parametrize(("most", "is_array"), [(1, False), (7, False), (2, True)])
-async def test_batches_are_as_small_as_the_node_wants_them(
+async def test_batch_size_shrinks_to_the_upstream_limit(
     door: Door, most: int, is_array: bool
 ) -> None:
     sizes = []
@@ -133,7 +131,7 @@ async def test_batches_are_as_small_as_the_node_wants_them(
     assert max(sizes) > most
 
 
-async def test_a_null_in_the_place_of_a_pruned_state_is_not_kept(door: Door) -> None:
+async def test_null_response_for_pruned_state_is_not_cached(door: Door) -> None:
     def pruned(questions: list[dict[str, Any]]) -> web.Response | None:
         if not any(question["method"] in STATE for question in questions):
             return None
@@ -150,7 +148,9 @@ async def test_a_null_in_the_place_of_a_pruned_state_is_not_kept(door: Door) -> 
         assert await ask.balance(STRANGER) == 0
 
 
-async def test_what_fails_later_fails_alone(origin: Asker, door: Door) -> None:
+async def test_upstream_failure_fails_only_the_affected_request(
+    origin: Asker, door: Door
+) -> None:
     async with dev_chain(fork=quick(door)) as ask:
         door.instead = status(401)
         with pytest.raises(Asked, match="check the API key"):
@@ -163,13 +163,13 @@ async def test_what_fails_later_fails_alone(origin: Asker, door: Door) -> None:
         assert await ask.balance(STRANGER) == 1
 
 
-async def test_a_block_that_is_not_made_cannot_be_forked(door: Door) -> None:
+async def test_forking_a_nonexistent_block_is_rejected(door: Door) -> None:
     with pytest.raises(RemoteFailed, match="has no block 9: pass an existing block"):
         async with dev_chain(fork=quick(door, block=9)):
             pass
 
 
-async def test_another_chain_at_the_same_address_is_noticed(
+async def test_changed_upstream_block_hash_is_detected(
     origin: Asker, door: Door, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await origin("anvil_mine", "0x2")
@@ -186,7 +186,7 @@ async def test_another_chain_at_the_same_address_is_noticed(
         assert await ask.block("0x1") == await origin.block("0x1")
 
 
-async def test_nothing_may_be_written_as_an_empty_number(door: Door) -> None:
+async def test_upstream_quantity_0x_is_read_as_zero(door: Door) -> None:
     def empty(questions: list[dict[str, Any]]) -> web.Response | None:
         if not all(question["method"] in STATE for question in questions):
             return None
@@ -205,7 +205,7 @@ async def test_a_password_in_the_url_is_sent_as_a_header(door: Door) -> None:
     assert door.headers["Authorization"] == "Basic " + b64encode(b"me:word").decode()
 
 
-async def test_headers_go_with_each_request(door: Door) -> None:
+async def test_custom_headers_are_sent_upstream(door: Door) -> None:
     headers = ("X-Api-Key: abc", "User-Agent: me")
     async with dev_chain(fork=quick(door, headers=headers)):
         pass
@@ -219,7 +219,7 @@ async def test_headers_go_with_each_request(door: Door) -> None:
 @pytest.mark.parametrize(
     "harm", [lambda f: f.write_bytes(b"x" * 9_000), lambda f: None]
 )
-async def test_a_damaged_cache_is_made_anew(
+async def test_damaged_cache_is_recreated(
     door: Door, caches: Any, harm: Callable[[Any], Any]
 ) -> None:
     for _ in range(2):
@@ -230,7 +230,7 @@ async def test_a_damaged_cache_is_made_anew(
     assert orjson.dumps(door.asked)
 
 
-async def test_who_closes_a_chain_does_not_wait_for_the_node(
+async def test_closing_the_chain_does_not_wait_for_upstream(
     origin: Asker, door: Door
 ) -> None:
     """Closing fails the pending call with a reason, although upstream
@@ -253,7 +253,7 @@ async def test_who_closes_a_chain_does_not_wait_for_the_node(
     never.set()
 
 
-async def test_a_server_that_began_anew_is_looked_at_again(
+async def test_cache_is_refreshed_after_upstream_chain_is_reset(
     origin: Asker, door: Door, caches: Path
 ) -> None:
     counter = await deployed(origin, code(1, 0, "SSTORE"))

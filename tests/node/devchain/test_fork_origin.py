@@ -10,7 +10,7 @@ from aiohttp import web
 from eth_account import Account
 from eth_utils.address import to_checksum_address
 
-from chandlery.node.devchain.fork_origin import folder_of_caches
+from chandlery.node.devchain.fork_origin import fork_cache_folder
 from chandlery.node.devchain.fork_settings import ForkRefused, ForkSettings
 from chandlery.node.execution.dev import RemoteFailed
 from tests.node.devchain.asking import GWEI, Asked, Asker, dev_chain
@@ -73,7 +73,7 @@ def _permission(key: bytes, code: str) -> Any:
     return Account.sign_authorization(given, key)
 
 
-async def test_it_begins_with_the_transaction_applied(
+async def test_fork_at_transaction_includes_it_and_excludes_later_ones(
     origin: Asker, door: Door
 ) -> None:
     counter = await deployed(origin, COUNTER)
@@ -93,7 +93,7 @@ async def test_it_begins_with_the_transaction_applied(
                 assert await ask("eth_getTransactionReceipt", later) is None
 
 
-async def test_it_goes_on_from_there_and_back_to_there(
+async def test_fork_at_transaction_supports_new_blocks_reset_and_rollback(
     origin: Asker, door: Door
 ) -> None:
     counter = await deployed(origin, COUNTER)
@@ -110,7 +110,9 @@ async def test_it_goes_on_from_there_and_back_to_there(
         assert (await count(ask, counter), await ask.height()) == (0, 1)
 
 
-async def test_a_second_run_needs_no_node(origin: Asker, door: Door) -> None:
+async def test_second_fork_at_transaction_sends_no_upstream_requests(
+    origin: Asker, door: Door
+) -> None:
     counter = await deployed(origin, COUNTER)
     third = (await one_block(origin, counter))[2]
     for _ in range(2):
@@ -120,9 +122,7 @@ async def test_a_second_run_needs_no_node(origin: Asker, door: Door) -> None:
     assert not door.asked
 
 
-async def test_a_running_chain_moves_to_a_transaction(
-    origin: Asker, door: Door
-) -> None:
+async def test_reset_can_fork_at_a_transaction(origin: Asker, door: Door) -> None:
     counter = await deployed(origin, COUNTER)
     sent = await one_block(origin, counter)
     async with dev_chain() as ask:
@@ -138,7 +138,9 @@ async def test_a_running_chain_moves_to_a_transaction(
             await ask("anvil_reset", {"forking": both})
 
 
-async def test_a_directory_keeps_it(origin: Asker, door: Door, tmp_path: Path) -> None:
+async def test_directory_remembers_the_fork_transaction(
+    origin: Asker, door: Door, tmp_path: Path
+) -> None:
     counter = await deployed(origin, COUNTER)
     sent = await one_block(origin, counter)
     kept: dict[str, Any] = {"directory": tmp_path / "chain"}
@@ -153,7 +155,9 @@ async def test_a_directory_keeps_it(origin: Asker, door: Door, tmp_path: Path) -
                 pass
 
 
-async def test_what_cannot_run_here_is_passed_over(origin: Asker, door: Door) -> None:
+async def test_unsupported_transaction_types_are_skipped_in_replay(
+    origin: Asker, door: Door
+) -> None:
     counter = await deployed(origin, COUNTER)
     sent = await one_block(origin, counter)
 
@@ -179,7 +183,7 @@ async def test_what_cannot_run_here_is_passed_over(origin: Asker, door: Door) ->
                 pass
 
 
-async def test_it_says_what_is_wrong_with_the_transaction(door: Door) -> None:
+async def test_invalid_fork_transaction_is_rejected_with_a_reason(door: Door) -> None:
     with pytest.raises(RemoteFailed, match="has no block with the transaction"):
         async with dev_chain(fork=at(door, NOWHERE)):
             pass
@@ -210,7 +214,7 @@ async def as_arbitrum(origin: Asker, door: Door) -> None:
     door.instead = named
 
 
-async def test_contracts_see_the_numbers_of_the_chain_below(
+async def test_contracts_on_arbitrum_fork_see_l1_block_numbers(
     origin: Asker, door: Door
 ) -> None:
     teller = await deployed(origin, TELLER)
@@ -228,7 +232,7 @@ async def test_contracts_see_the_numbers_of_the_chain_below(
         assert await ask.number("eth_call", {"to": teller}, "latest") == BELOW + 10
 
 
-async def test_the_hash_of_the_last_block_is_known_there(
+async def test_blockhash_on_arbitrum_fork_returns_forked_block_hash(
     origin: Asker, door: Door
 ) -> None:
     teller = await deployed(origin, LATEST_HASH)
@@ -239,7 +243,7 @@ async def test_the_hash_of_the_last_block_is_known_there(
         assert await ask("eth_call", {"to": teller}, "latest") == forked["hash"]
 
 
-async def test_blocks_ask_the_origin_for_nothing_more(
+async def test_mining_on_arbitrum_fork_sends_no_upstream_requests(
     origin: Asker, door: Door
 ) -> None:
     await as_arbitrum(origin, door)
@@ -249,7 +253,7 @@ async def test_blocks_ask_the_origin_for_nothing_more(
         assert not door.asked
 
 
-async def test_a_kept_chain_counts_as_it_began(
+async def test_persisted_fork_keeps_its_original_block_numbering(
     origin: Asker, door: Door, tmp_path: Path
 ) -> None:
     teller = await deployed(origin, TELLER)
@@ -259,7 +263,7 @@ async def test_a_kept_chain_counts_as_it_began(
         async with dev_chain(**kept) as ask:
             await ask.send(to=teller)
         await as_arbitrum(origin, door)
-        shutil.rmtree(folder_of_caches())
+        shutil.rmtree(fork_cache_folder())
         async with dev_chain(**kept) as ask:
             seen = await ask.number("eth_call", {"to": teller}, "latest")
             assert seen == 2 + ahead

@@ -23,7 +23,7 @@ def fork(request: pytest.FixtureRequest) -> Hardfork:
     return found
 
 
-async def test_opcodes_come_with_their_fork(fork: Hardfork) -> None:
+async def test_opcodes_are_available_from_their_hardfork(fork: Hardfork) -> None:
     async with dev_chain(hardfork=fork.label) as ask:
         for program, since in SINCE.items():
             await ask("anvil_setCode", AT, "0x" + program.hex())
@@ -33,7 +33,7 @@ async def test_opcodes_come_with_their_fork(fork: Hardfork) -> None:
         assert info["hardFork"].lower() == fork.label
 
 
-async def test_gas_is_that_of_the_fork(fork: Hardfork) -> None:
+async def test_intrinsic_gas_follows_the_hardfork(fork: Hardfork) -> None:
     data = "0x" + "01" * 1_000
     async with dev_chain(hardfork=fork.label) as ask:
         paid = await ask.send(to=AT, data=data)
@@ -48,7 +48,7 @@ async def test_gas_is_that_of_the_fork(fork: Hardfork) -> None:
         assert row["result"]["gasUsed"] == "0x0"
 
 
-async def test_an_account_that_ends_itself_is_gone_until_cancun(fork: Hardfork) -> None:
+async def test_selfdestruct_deletes_code_only_before_cancun(fork: Hardfork) -> None:
     async with dev_chain(hardfork=fork.label) as ask:
         await ask("anvil_setCode", AT, "0x33ff")  # CALLER SELFDESTRUCT
         await ask.send(to=AT, gas="0x20000")
@@ -56,7 +56,7 @@ async def test_an_account_that_ends_itself_is_gone_until_cancun(fork: Hardfork) 
         assert is_there == (fork >= Hardfork.CANCUN)
 
 
-async def test_what_a_node_says_of_its_rules_fits(fork: Hardfork) -> None:
+async def test_eth_config_matches_the_active_hardfork(fork: Hardfork) -> None:
     async with dev_chain(hardfork=fork.label) as ask:
         current = (await ask("eth_config"))["current"]
         beacon = current["systemContracts"].get("BEACON_ROOTS_ADDRESS")
@@ -69,7 +69,7 @@ async def test_what_a_node_says_of_its_rules_fits(fork: Hardfork) -> None:
         assert found.startswith("0xe3b0c442")
 
 
-async def test_a_dump_brings_no_system_contract_to_life(fork: Hardfork) -> None:
+async def test_dump_from_newer_hardfork_loads_on_older_hardfork(fork: Hardfork) -> None:
     async with dev_chain() as ask:
         dump = await ask("anvil_dumpState")
     async with dev_chain(hardfork=fork.label) as ask:
@@ -77,7 +77,7 @@ async def test_a_dump_brings_no_system_contract_to_life(fork: Hardfork) -> None:
         assert (await ask.send(to=AT))["status"] == "0x1"
 
 
-async def test_a_transaction_has_a_limit_of_its_own_since_osaka(fork: Hardfork) -> None:
+async def test_transaction_gas_cap_applies_from_osaka(fork: Hardfork) -> None:
     async with dev_chain(hardfork=fork.label) as ask:
         if fork < Hardfork.OSAKA:
             await ask.send(to=AT, gas=hex(2**24 + 1))
@@ -93,7 +93,7 @@ def creating(size: int) -> str:
     return f"0x62{size:06x}6000f3"
 
 
-async def test_a_larger_contract_fits_where_it_may(executor: str) -> None:
+async def test_code_size_limit_option_allows_larger_contracts(executor: str) -> None:
     async with dev_chain(code_size_limit=40_000, gas_limit=10**8) as ask:
         made = await ask.send(data=creating(40_000), gas=hex(10**7))
         found = await ask("eth_getCode", made["contractAddress"], "latest")
@@ -108,7 +108,7 @@ async def test_a_larger_contract_fits_where_it_may(executor: str) -> None:
             await ask.send(data=initcode + "00", gas=hex(10**7))
 
 
-async def test_a_kept_chain_goes_on_with_its_rules(
+async def test_persisted_chain_keeps_its_hardfork(
     tmp_path: Path, executor: str
 ) -> None:
     if executor != "pyevm":

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from chandlery.node.devchain.dump import StateFileError, dump_file, load_file
-from chandlery.node.devchain.history import CannotBringBack, Checkpoints
+from chandlery.node.devchain.history import CheckpointRestoreError, Checkpoints
 from chandlery.node.devchain.journal import FILE_NAME, JournalError
 from tests.node.devchain.asking import ETHER, Asked, Asker, dev_chain
 
@@ -51,7 +51,7 @@ WAYS: tuple[list[list[Any]], ...] = (
 )
 
 
-async def test_what_was_there_before_is_found_again_after_every_way_back() -> None:
+async def test_checkpoint_restores_chain_after_revert_rollback_or_reset() -> None:
     async with dev_chain() as ask:
         older = await ask("evm_snapshot")
         checkpoints = Checkpoints(ask.node.snapshots)
@@ -60,7 +60,7 @@ async def test_what_was_there_before_is_found_again_after_every_way_back() -> No
         before = await seen(ask, contract)
         assert before[1:4] == ("0x2a", 6, hex(31_337))
         for ways in WAYS:
-            kept = await checkpoints.keep()
+            kept = await checkpoints.capture()
             for way in ways:
                 await ask(*way)
             assert await seen(ask, contract) != before
@@ -70,16 +70,16 @@ async def test_what_was_there_before_is_found_again_after_every_way_back() -> No
         assert await seen(ask, contract) == (*before[:4], {older: before[4][older]})
 
 
-async def test_a_chain_that_cannot_be_brought_back_says_what_to_do(
+async def test_unrestorable_checkpoint_raises_error_with_advice(
     tmp_path: Path,
 ) -> None:
     async with dev_chain(directory=tmp_path) as ask:
         await ask("evm_mine")
     async with dev_chain(directory=tmp_path) as ask:
         checkpoints = Checkpoints(ask.node.snapshots)
-        kept = await checkpoints.keep()
+        kept = await checkpoints.capture()
         await ask("anvil_reset")
-        with pytest.raises(CannotBringBack, match=r"reset.*a chain of its own"):
+        with pytest.raises(CheckpointRestoreError, match=r"reset.*a chain of its own"):
             await checkpoints.restore(kept)
 
 
@@ -110,7 +110,7 @@ async def look(ask: Asker) -> list[Any]:
     return answers
 
 
-async def test_blocks_edits_and_steps_back_are_done_again(tmp_path: Path) -> None:
+async def test_restart_replays_blocks_state_edits_and_reverts(tmp_path: Path) -> None:
     async with dev_chain(directory=tmp_path) as ask:
         await ask("anvil_setCode", AT, STORES_1)
         await ask("anvil_setNonce", AT, "0x5")
@@ -131,7 +131,7 @@ async def test_blocks_edits_and_steps_back_are_done_again(tmp_path: Path) -> Non
         assert (await again.send(to=TO))["blockNumber"] == "0x4"
 
 
-async def test_a_line_that_a_crash_cut_off_is_left_out(tmp_path: Path) -> None:
+async def test_truncated_last_journal_line_is_ignored(tmp_path: Path) -> None:
     async with dev_chain(directory=tmp_path) as ask:
         await ask.send(to=TO, value="0x5")
         seen = await look(ask)
@@ -165,7 +165,7 @@ async def test_a_line_that_a_crash_cut_off_is_left_out(tmp_path: Path) -> None:
     ],
     ids=range(14),
 )
-async def test_a_damaged_file_is_named(tmp_path: Path, line: str) -> None:
+async def test_damaged_journal_is_reported(tmp_path: Path, line: str) -> None:
     async with dev_chain(directory=tmp_path):
         pass
     path = tmp_path / FILE_NAME
@@ -175,14 +175,14 @@ async def test_a_damaged_file_is_named(tmp_path: Path, line: str) -> None:
             pass
 
 
-async def test_a_file_in_another_encoding_is_named(tmp_path: Path) -> None:
+async def test_journal_that_is_not_utf_8_is_reported(tmp_path: Path) -> None:
     (tmp_path / FILE_NAME).write_bytes(b'{"genesis": "\xfc"}\n')
     with pytest.raises(JournalError, match="line 1 is not UTF-8"):
         async with dev_chain(directory=tmp_path):
             pass
 
 
-async def test_a_block_that_does_not_follow_is_damage(tmp_path: Path) -> None:
+async def test_out_of_sequence_block_in_journal_is_reported(tmp_path: Path) -> None:
     async with dev_chain(directory=tmp_path) as ask:
         await ask.send(to=TO, value="0x5")
     path = tmp_path / FILE_NAME
@@ -199,7 +199,7 @@ async def test_a_block_that_does_not_follow_is_damage(tmp_path: Path) -> None:
 STRANGER = "0x" + "55" * 20
 
 
-async def test_accounts_number_time_and_fee_are_as_asked() -> None:
+async def test_settings_control_accounts_first_block_time_and_base_fee() -> None:
     settings = {"accounts": 3, "balance": 7 * ETHER, "timestamp": 10**9, "number": 500}
     async with dev_chain(**settings, base_fee=123, gas_price=10**10) as ask:
         assert len(ask.accounts) == 3
@@ -213,7 +213,7 @@ async def test_accounts_number_time_and_fee_are_as_asked() -> None:
         assert await ask.height() == 500
 
 
-async def test_the_earliest_block_is_the_first_one_whatever_its_number() -> None:
+async def test_earliest_tag_resolves_to_custom_first_block_number() -> None:
     async with dev_chain(number=500) as ask:
         await ask.send(to=STRANGER, value="0x7")
         assert (await ask.block("earliest"))["number"] == hex(500)
@@ -235,7 +235,7 @@ async def test_the_earliest_block_is_the_first_one_whatever_its_number() -> None
         assert (await ask.block("earliest"))["number"] == "0x0"
 
 
-async def test_a_directory_keeps_the_first_number(tmp_path: Path) -> None:
+async def test_custom_first_block_number_survives_restart(tmp_path: Path) -> None:
     heights = []
     for settings in ({"number": 500}, {"number": 500}, {}):
         async with dev_chain(directory=tmp_path, **settings) as ask:
@@ -245,7 +245,7 @@ async def test_a_directory_keeps_the_first_number(tmp_path: Path) -> None:
     assert heights == [501, 502, 503]
 
 
-async def test_safe_and_final_blocks_lag_behind_by_epochs() -> None:
+async def test_safe_and_finalized_tags_lag_by_one_and_two_epochs() -> None:
     async with dev_chain(slots_in_an_epoch=2) as ask:
         await ask("anvil_mine", "0x5")
         heights = [(await ask.block(at))["number"] for at in ("safe", "finalized")]
@@ -254,7 +254,7 @@ async def test_safe_and_final_blocks_lag_behind_by_epochs() -> None:
         assert await ask.number("eth_getBalance", STRANGER, "finalized") == 0
 
 
-async def test_every_account_may_send_also_after_a_reset() -> None:
+async def test_auto_impersonation_setting_survives_reset() -> None:
     async with dev_chain(auto_impersonate=True) as ask:
         for _ in range(2):
             await ask("anvil_setBalance", STRANGER, hex(ETHER))
@@ -263,23 +263,23 @@ async def test_every_account_may_send_also_after_a_reset() -> None:
             await ask("anvil_reset")
 
 
-async def test_transactions_are_in_a_block_at_once_between_timed_ones() -> None:
+async def test_mixed_mining_mines_transactions_immediately() -> None:
     async with dev_chain(block_time_s=100, mixed_mining=True) as ask:
         assert (await ask.send(to=STRANGER))["blockNumber"] == "0x1"
 
 
-async def test_the_calls_of_a_transaction_are_logged(
+async def test_print_traces_logs_the_call_tree(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO, "chandlery.dev")
     async with dev_chain(print_traces=True) as ask:
         await ask.send(to=STRANGER, value=hex(ETHER))
-        await ask.node.report.settled()
+        await ask.node.report.wait_until_idle()
     assert "[21,000] " in caplog.text
     assert "{1 ether}" in caplog.text
 
 
-async def test_a_file_of_accounts_is_written_and_read_as_anvil_does(
+async def test_state_file_round_trips_in_anvil_format(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "state.json"
@@ -298,7 +298,9 @@ async def test_a_file_of_accounts_is_written_and_read_as_anvil_does(
 @pytest.mark.parametrize(
     ("compat", "begins"), [("anvil", "anvil/"), ("hardhat", "HardhatNetwork/")]
 )
-async def test_it_passes_for_another_chain(compat: str, begins: str) -> None:
+async def test_compat_mode_sets_client_version_and_interval_unit(
+    compat: str, begins: str
+) -> None:
     async with dev_chain(compat=compat) as ask:
         assert (await ask("web3_clientVersion")).startswith(begins)
         await ask("evm_setIntervalMining", 60_000)

@@ -68,7 +68,7 @@ METHODS = asyncio.run(dev_methods())
 
 
 @pytest.mark.parametrize("method", METHODS)
-async def test_no_parameters_break_a_method(method: str) -> None:
+async def test_no_parameter_combination_causes_an_internal_error(method: str) -> None:
     async with dev_chain() as ask:
         await ask("anvil_setBalance", AT, "0x" + "f" * 64)
         await ask("anvil_autoImpersonateAccount", True)
@@ -96,7 +96,7 @@ CHUNK = 50
 def payment(key: PrivateKey, nonce: int) -> str:
     """Return a signed transfer of 1 wei."""
     numbers = (CHAIN_ID, nonce, 10**9, 10**11, 21_000)
-    fields: list[rlp.Item] = [*map(rlp.from_int, numbers), TO, b"\x01", b"", []]
+    fields: list[rlp.RlpItem] = [*map(rlp.from_int, numbers), TO, b"\x01", b"", []]
     signature = key.sign(keccak256(b"\x02" + rlp.encode(fields)))
     halves = (signature[:32].lstrip(b"\0"), signature[32:64].lstrip(b"\0"))
     raw = b"\x02" + rlp.encode([*fields, rlp.from_int(signature[64]), *halves])

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from eth_abi import encode
 
-from chandlery.node.devchain.output import origin_of
+from chandlery.node.devchain.output import failure_origin
 from tests.node.devchain.asking import dev_chain
 
 AT = "0x" + "77" * 20
@@ -22,7 +22,7 @@ def reverting(output: bytes) -> str:
     return "0x" + copy + output.hex()
 
 
-async def test_a_failed_transaction_is_explained(
+async def test_failed_transaction_is_logged_with_revert_reason(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO, "chandlery.dev")
@@ -35,13 +35,13 @@ async def test_a_failed_transaction_is_explained(
         receipt = await ask.send(to=OUTER, gas="0x20000")
         async with asyncio.timeout(10):
             while "out of wax" not in caplog.text:
-                await ask.node.chain.blocking(lambda: None)
+                await ask.node.chain.run_blocking(lambda: None)
         assert receipt["transactionHash"] in caplog.text
         assert "FAILED" in caplog.text
         assert f"execution reverted: out of wax (in {AT})" in caplog.text
 
 
-async def test_a_custom_error_is_shown_as_it_is(
+async def test_unknown_custom_error_is_logged_as_hex(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO, "chandlery.dev")
@@ -50,7 +50,7 @@ async def test_a_custom_error_is_shown_as_it_is(
         await ask.send(to=AT, gas="0x20000")
         async with asyncio.timeout(10):
             while "custom error 0xdeadbeef 01" not in caplog.text:
-                await ask.node.chain.blocking(lambda: None)
+                await ask.node.chain.run_blocking(lambda: None)
 
 
 async def test_logging_can_be_switched_off(caplog: pytest.LogCaptureFixture) -> None:
@@ -71,14 +71,17 @@ def failed(output: str, *calls: dict[str, Any]) -> dict[str, Any]:
     return {"error": "execution reverted", "output": output, "calls": list(calls)}
 
 
-def test_who_only_passes_a_reason_on_is_not_the_origin() -> None:
+def test_revert_origin_is_the_innermost_call_with_that_reason() -> None:
     inner = failed("0x01")
-    assert origin_of(failed("0x01", {"calls": []}, failed("0x01", inner))) == (inner, 2)
+    assert failure_origin(failed("0x01", {"calls": []}, failed("0x01", inner))) == (
+        inner,
+        2,
+    )
 
 
-def test_a_failure_that_was_caught_is_not_the_reason_of_a_later_one() -> None:
+def test_caught_revert_is_not_the_origin_of_a_later_revert() -> None:
     for trace in (
         failed("0x02", failed("0x01")),
         failed("0x01", failed("0x01"), {"output": "0x"}),
     ):
-        assert origin_of(trace) == (trace, 0)
+        assert failure_origin(trace) == (trace, 0)

@@ -25,14 +25,14 @@ async def ask() -> AsyncIterator[Asker]:
         yield asker
 
 
-async def test_a_transaction_is_in_a_block_when_it_is_answered(ask: Asker) -> None:
+async def test_automine_mines_transaction_before_responding(ask: Asker) -> None:
     receipt = await ask.send(to=TO, value="0x5")
     assert receipt["status"] == "0x1"
     assert receipt["blockNumber"] == "0x1"
     assert await ask.balance(TO) == 5
 
 
-async def test_what_cannot_run_yet_waits_and_seals_nothing(ask: Asker) -> None:
+async def test_transaction_with_nonce_gap_does_not_mine_a_block(ask: Asker) -> None:
     sender = {"from": ask.accounts[0], "to": TO, "gas": "0x5208"}
     second = await ask("eth_sendTransaction", {**sender, "nonce": "0x1"})
     assert await ask.height() == 0
@@ -41,7 +41,7 @@ async def test_what_cannot_run_yet_waits_and_seals_nothing(ask: Asker) -> None:
         assert (await ask("eth_getTransactionReceipt", sent))["status"] == "0x1"
 
 
-async def test_transactions_of_one_moment_share_a_block(ask: Asker) -> None:
+async def test_concurrent_transactions_share_a_block(ask: Asker) -> None:
     raws = [await signed(ask, at) for at in (1, 2, 3)]
     sent = await asyncio.gather(*(ask("eth_sendRawTransaction", raw) for raw in raws))
     receipts = [await ask("eth_getTransactionReceipt", at) for at in sent]
@@ -50,7 +50,7 @@ async def test_transactions_of_one_moment_share_a_block(ask: Asker) -> None:
     assert await ask.balance(TO) == 3
 
 
-async def test_what_is_refused_harms_nothing_of_the_same_moment(ask: Asker) -> None:
+async def test_rejected_transaction_does_not_affect_concurrent_ones(ask: Asker) -> None:
     raws = [await signed(ask, at) for at in (1, 2)]
     await ask("anvil_setCode", ask.accounts[1], "0x00")
     broken = "0x02c0"
@@ -66,7 +66,7 @@ async def test_what_is_refused_harms_nothing_of_the_same_moment(ask: Asker) -> N
     assert await ask.balance(TO) == 1
 
 
-async def test_without_automine_only_mining_seals(ask: Asker) -> None:
+async def test_without_automine_transactions_wait_for_evm_mine(ask: Asker) -> None:
     await ask("evm_setAutomine", False)
     assert await ask("anvil_getAutomine") is False
     sent = await ask("eth_sendTransaction", {"from": ask.accounts[0], "to": TO})
@@ -100,7 +100,7 @@ async def test_many_blocks_are_mined_with_an_interval(ask: Asker) -> None:
     assert [b - a for a, b in pairwise(times)] == [60, 60]
 
 
-async def test_anvil_moves_time_before_each_mined_block(ask: Asker) -> None:
+async def test_anvil_mine_advances_time_before_each_block(ask: Asker) -> None:
     await ask("evm_mine")
     before = int((await ask.block())["timestamp"], 16)
     await ask("anvil_mine", 2, 60)
@@ -109,7 +109,7 @@ async def test_anvil_moves_time_before_each_mined_block(ask: Asker) -> None:
     assert times[1] - times[0] in range(60, 120)
 
 
-async def test_what_waited_is_sealed_when_automine_is_on_again(ask: Asker) -> None:
+async def test_enabling_automine_mines_pending_transactions(ask: Asker) -> None:
     await ask("evm_setAutomine", False)
     sent = await ask("eth_sendTransaction", {"from": ask.accounts[0], "to": TO})
     await ask("evm_setAutomine", True)
@@ -118,7 +118,7 @@ async def test_what_waited_is_sealed_when_automine_is_on_again(ask: Asker) -> No
     assert await ask.height() == 1
 
 
-async def test_who_offers_less_than_the_base_fee_is_refused(ask: Asker) -> None:
+async def test_max_fee_below_base_fee_is_rejected(ask: Asker) -> None:
     fees = {"maxFeePerGas": "0x64", "maxPriorityFeePerGas": "0x0"}
     request = {"from": ask.accounts[0], "to": TO, "gas": "0x5208", **fees}
     await ask("anvil_setNextBlockBaseFeePerGas", "0x65")
@@ -129,23 +129,25 @@ async def test_who_offers_less_than_the_base_fee_is_refused(ask: Asker) -> None:
     assert (await ask("eth_getTransactionReceipt", sent))["status"] == "0x1"
 
 
-async def test_a_block_time_seals_without_transactions() -> None:
+async def test_block_time_setting_mines_empty_blocks() -> None:
     async with dev_chain(block_time_s=0.01) as ask:
         filter_id = await ask("eth_newBlockFilter")
         seen: list[str] = []
         while len(seen) < 2:
-            await ask.node.chain.blocking(lambda: None)
+            await ask.node.chain.run_blocking(lambda: None)
             seen += await ask("eth_getFilterChanges", filter_id)
         assert await ask("anvil_getAutomine") is False
 
 
-async def test_every_block_is_later_than_its_parent(ask: Asker) -> None:
+async def test_block_timestamps_strictly_increase(ask: Asker) -> None:
     await ask("anvil_mine", 5)
     times = [int((await ask.block(hex(n)))["timestamp"], 16) for n in range(6)]
     assert times == sorted(set(times))
 
 
-async def test_the_next_timestamp_is_what_was_set_and_time_goes_on(ask: Asker) -> None:
+async def test_set_next_block_timestamp_applies_and_time_continues_from_it(
+    ask: Asker,
+) -> None:
     then = int((await ask.block())["timestamp"], 16) + 1_000_000
     await ask("evm_setNextBlockTimestamp", then)
     await ask("evm_mine")
@@ -156,7 +158,7 @@ async def test_the_next_timestamp_is_what_was_set_and_time_goes_on(ask: Asker) -
         await ask("evm_setNextBlockTimestamp", then)
 
 
-async def test_time_can_be_moved(ask: Asker) -> None:
+async def test_increase_time_advances_the_next_block_timestamp(ask: Asker) -> None:
     before = int((await ask.block())["timestamp"], 16)
     assert await ask("evm_increaseTime", "0x3e8") == 1_000
     assert await ask("evm_increaseTime", 1_000) == 2_000
@@ -165,7 +167,7 @@ async def test_time_can_be_moved(ask: Asker) -> None:
     assert after - before in range(2_000, 2_060)
 
 
-async def test_blocks_can_have_a_fixed_distance(ask: Asker) -> None:
+async def test_block_timestamp_interval_can_be_set_and_removed(ask: Asker) -> None:
     await ask("anvil_setBlockTimestampInterval", 12)
     await ask("anvil_mine", 2)
     times = [int((await ask.block(hex(n)))["timestamp"], 16) for n in (1, 2)]
@@ -174,7 +176,7 @@ async def test_blocks_can_have_a_fixed_distance(ask: Asker) -> None:
     assert await ask("anvil_removeBlockTimestampInterval") is False
 
 
-async def test_a_fixed_distance_counts_from_the_time_that_was_set(ask: Asker) -> None:
+async def test_timestamp_interval_counts_from_set_time(ask: Asker) -> None:
     await ask("anvil_setBlockTimestampInterval", 12)
     await ask("anvil_setTime", 4_000_000_000)
     await ask("anvil_mine", 2)
@@ -184,7 +186,9 @@ async def test_a_fixed_distance_counts_from_the_time_that_was_set(ask: Asker) ->
     assert times == [4_000_000_012, 4_000_000_024, 4_000_000_036]
 
 
-async def test_the_environment_of_the_next_block_is_what_was_set(ask: Asker) -> None:
+async def test_next_block_uses_set_coinbase_randao_base_fee_and_gas_limit(
+    ask: Asker,
+) -> None:
     coinbase, randao = "0x" + "c0" * 20, "0x" + "ab" * 32
     await ask("hardhat_setCoinbase", coinbase)
     await ask("hardhat_setPrevRandao", randao)
@@ -202,14 +206,14 @@ async def test_the_environment_of_the_next_block_is_what_was_set(ask: Asker) -> 
     assert after["miner"] == coinbase
 
 
-async def test_headers_keep_the_form_of_every_chain(ask: Asker) -> None:
+async def test_dev_chain_headers_pass_consensus_header_validation(ask: Asker) -> None:
     await ask.send(to=TO, value="0x1")
     chain = ask.node.chain
     parent, header = (chain.sealed[n].block.header for n in (0, 1))
     chain.genesis.consensus.header_rules.validate(header, parent, now_s=None)
 
 
-async def test_a_refused_transaction_is_answered_with_geths_words(ask: Asker) -> None:
+async def test_rejected_transaction_error_matches_geth(ask: Asker) -> None:
     request = {"from": ask.accounts[0], "to": TO, "value": hex(10**30), "gas": "0x5208"}
     with pytest.raises(Asked, match="insufficient funds for gas") as caught:
         await ask("eth_sendTransaction", request)
@@ -227,7 +231,7 @@ async def test_certificates_are_signed_by_the_validator_of_the_chain(
     assert validator == (await ask.block())["miner"]
 
 
-async def test_blocks_may_share_a_timestamp_where_that_is_asked_for() -> None:
+async def test_shared_timestamp_mode_allows_equal_block_timestamps() -> None:
     shared = DevClock(now=lambda: 1_000, is_shared=True)
     assert [shared.next_timestamp(parent) for parent in (999, 1_000, 1_005)] == [
         1_000,

@@ -45,12 +45,12 @@ async def nonces(ask: Asker, sent: list[str]) -> list[int]:
     return [int(transaction["nonce"], 16) for transaction in found]
 
 
-async def test_each_gets_a_nonce_in_the_order_of_asking(ask: Asker) -> None:
+async def test_concurrent_sends_get_nonces_in_request_order(ask: Asker) -> None:
     sent = await at_once(ask, *[ESTIMATED, {}] * 4)
     assert await nonces(ask, sent) == list(range(8))
 
 
-async def test_without_automine_they_wait_for_the_same_block(ask: Asker) -> None:
+async def test_concurrent_sends_without_automine_share_one_block(ask: Asker) -> None:
     await ask("evm_setAutomine", False)
     sent = await at_once(ask, *[{}] * 5)
     assert await ask("txpool_status") == {"pending": "0x5", "queued": "0x0"}
@@ -60,7 +60,7 @@ async def test_without_automine_they_wait_for_the_same_block(ask: Asker) -> None
 
 
 @pytest.mark.parametrize("automine", [True, False])
-async def test_those_that_are_refused_leave_no_gap(ask: Asker, automine: bool) -> None:
+async def test_rejected_sends_leave_no_nonce_gap(ask: Asker, automine: bool) -> None:
     await ask("evm_setAutomine", automine)
     too_much = {"value": hex(10**5 * ETHER)}
     reverting = {**ESTIMATED, "to": REVERTS}
@@ -72,14 +72,14 @@ async def test_those_that_are_refused_leave_no_gap(ask: Asker, automine: bool) -
     assert await nonces(ask, [sent[1], sent[4]]) == [0, 1]
 
 
-async def test_deployments_have_an_address_each(ask: Asker) -> None:
+async def test_concurrent_deployments_get_distinct_addresses(ask: Asker) -> None:
     sent = await at_once(ask, *[{"to": None, "data": CREATION}] * 4)
     assert await nonces(ask, sent) == list(range(4))
     receipts = [await ask("eth_getTransactionReceipt", at) for at in sent]
     assert len({receipt["contractAddress"] for receipt in receipts}) == 4
 
 
-async def test_in_the_name_of_others_too(ask: Asker) -> None:
+async def test_concurrent_impersonated_sends_get_consecutive_nonces(ask: Asker) -> None:
     await ask("anvil_setBalance", STRANGER, hex(ETHER))
     await ask("anvil_impersonateAccount", STRANGER)
     request = {"from": STRANGER, "to": TO, "gas": "0x5208"}
@@ -88,12 +88,14 @@ async def test_in_the_name_of_others_too(ask: Asker) -> None:
     assert await nonces(ask, sent) == list(range(6))
 
 
-async def test_a_nonce_that_is_given_is_kept(ask: Asker) -> None:
+async def test_explicit_nonce_is_kept_and_skipped_by_automatic_nonces(
+    ask: Asker,
+) -> None:
     sent = await at_once(ask, {"nonce": "0x2"}, {}, {}, {})
     assert await nonces(ask, sent) == [2, 0, 1, 3]
 
 
-async def test_a_signature_is_for_the_nonce_after_what_was_sent(ask: Asker) -> None:
+async def test_sign_transaction_uses_nonce_after_concurrent_send(ask: Asker) -> None:
     request = {"from": ask.accounts[0], "to": TO}
     first, signed = await asyncio.gather(
         ask("eth_sendTransaction", request), ask("eth_signTransaction", request)
@@ -106,11 +108,13 @@ async def test_a_signature_is_for_the_nonce_after_what_was_sent(ask: Asker) -> N
     assert await nonces(ask, [first, second, third]) == [0, 1, 2]
 
 
-async def test_who_is_refused_in_anothers_block_is_told_so(ask: Asker) -> None:
+async def test_transaction_rejected_in_a_shared_block_returns_its_error(
+    ask: Asker,
+) -> None:
     contract, other = ask.accounts[1:3]
     await ask("anvil_setCode", contract, "0x00")
     release = threading.Event()
-    busy = asyncio.create_task(ask.node.chain.blocking(release.wait))
+    busy = asyncio.create_task(ask.node.chain.run_blocking(release.wait))
     sends = []
     for sender in (
         other,
@@ -127,7 +131,7 @@ async def test_who_is_refused_in_anothers_block_is_told_so(ask: Asker) -> None:
         await sends[1]
 
 
-async def test_of_two_for_one_nonce_the_one_in_the_block_is_acknowledged(
+async def test_only_the_mined_one_of_two_same_nonce_sends_succeeds(
     ask: Asker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     began, release = threading.Event(), threading.Event()
@@ -152,7 +156,7 @@ async def test_of_two_for_one_nonce_the_one_in_the_block_is_acknowledged(
         await second
 
 
-async def test_who_has_much_to_estimate_keeps_nobody_else_waiting(ask: Asker) -> None:
+async def test_slow_gas_estimates_do_not_block_other_senders(ask: Asker) -> None:
     # Counts down from 2,000: PUSH2 2000, JUMPDEST PUSH1 1 SWAP1 SUB DUP1 PUSH1 3 JUMPI
     await ask("anvil_setCode", LOOPS, "0x6107d05b60019003806003575000")
     done: list[str] = []
@@ -166,11 +170,11 @@ async def test_who_has_much_to_estimate_keeps_nobody_else_waiting(ask: Asker) ->
     assert done.index(quick) < 4
 
 
-async def test_turns_are_forgotten_with_their_last_user() -> None:
+async def test_sender_lock_is_deleted_after_last_use() -> None:
     turns = SenderLocks()
-    async with turns.of(b"a"):  # type: ignore[arg-type]
-        assert turns.of(b"a").locked()  # type: ignore[arg-type]
-        assert not turns.of(b"b").locked()  # type: ignore[arg-type]
+    async with turns.lock_for(b"a"):  # type: ignore[arg-type]
+        assert turns.lock_for(b"a").locked()  # type: ignore[arg-type]
+        assert not turns.lock_for(b"b").locked()  # type: ignore[arg-type]
     assert not turns._locks
 
 
@@ -184,7 +188,7 @@ SIGNED = bytes.fromhex("1820" * 16)
 RAW = rlp.encode([*FIELDS, UNPROTECTED_CREATION, b"\x1b", SIGNED, SIGNED])
 
 
-async def test_a_dev_chain_takes_a_transaction_without_a_chain_id(
+async def test_dev_chain_accepts_transaction_without_chain_id(
     executor: str,
 ) -> None:
     deployer = recover(

@@ -15,7 +15,7 @@ LOGS = "0x5f5fa0"
 
 
 @pytest.mark.parametrize("method", ["anvil_mine", "hardhat_mine"])
-async def test_a_year_of_blocks_is_a_chain_like_any_other(method):
+async def test_chain_works_normally_after_mining_a_year_of_blocks(method):
     async with dev_chain() as ask:
         await ask("anvil_setCode", AT, LOGS)
         await ask.send(to=AT, value="0x5")
@@ -38,7 +38,7 @@ async def test_a_year_of_blocks_is_a_chain_like_any_other(method):
             assert await ask("eth_call", call, "pending") == block["hash"]
 
 
-async def test_skipped_blocks_have_the_fees_of_executed_ones(monkeypatch):
+async def test_bulk_mined_blocks_have_same_base_fees_as_executed_blocks(monkeypatch):
     found = []
     for most in (1_000, 3):
         monkeypatch.setattr(chain_module, "MAX_EXECUTED_BLOCKS", most)
@@ -48,7 +48,7 @@ async def test_skipped_blocks_have_the_fees_of_executed_ones(monkeypatch):
     assert found[0] == found[1]
 
 
-async def test_pending_transactions_are_mined_first():
+async def test_bulk_mining_includes_pending_transactions_in_first_block():
     async with dev_chain(automine=False) as ask:
         sent = await ask("eth_sendTransaction", {"to": AT})
         await ask("anvil_mine", YEAR)
@@ -58,7 +58,7 @@ async def test_pending_transactions_are_mined_first():
         assert await ask.height() == YEAR
 
 
-async def test_skipped_blocks_can_be_undone_and_survive_a_restart(tmp_path):
+async def test_bulk_mined_blocks_can_be_reverted_and_survive_restart(tmp_path):
     async with dev_chain(directory=tmp_path) as ask:
         snapshot = await ask("evm_snapshot")
         await ask("anvil_mine", YEAR)
@@ -74,7 +74,7 @@ async def test_skipped_blocks_can_be_undone_and_survive_a_restart(tmp_path):
         assert await ask.balance(AT) == 5
 
 
-async def test_a_fork_skips_blocks_too(origin, door):
+async def test_fork_can_mine_a_year_of_blocks(origin, door):
     await origin.send(to=AT, value="0x5")
     async with dev_chain(fork=ForkSettings(door.url)) as ask:
         await ask("anvil_mine", YEAR)

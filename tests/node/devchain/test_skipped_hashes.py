@@ -23,7 +23,7 @@ async def assert_hashes(ask: Asker, *heights: int) -> None:
             assert found == expected, (height, wanted)
 
 
-async def test_calls_in_and_around_skipped_blocks_see_their_ancestors():
+async def test_blockhash_is_correct_in_and_around_bulk_mined_blocks():
     async with dev_chain() as ask:
         await ask("anvil_mine", 3)
         await ask("anvil_mine", 2_000)
@@ -33,7 +33,7 @@ async def test_calls_in_and_around_skipped_blocks_see_their_ancestors():
 
 
 @pytest.mark.parametrize("depth", [1, 500, 1_900])
-async def test_hashes_stay_right_after_a_rollback_into_skipped_blocks(depth):
+async def test_blockhash_is_correct_after_rollback_into_bulk_mined_blocks(depth):
     async with dev_chain() as ask:
         await ask("anvil_mine", 2_000)
         await ask("anvil_rollback", depth)
@@ -42,7 +42,7 @@ async def test_hashes_stay_right_after_a_rollback_into_skipped_blocks(depth):
         await assert_hashes(ask, 1_999 - depth, 2_000 - depth, 2_001 - depth)
 
 
-async def test_skipped_blocks_of_a_fork_see_upstream_hashes(origin, door):
+async def test_blockhash_in_bulk_mined_fork_returns_upstream_hashes(origin, door):
     await origin("anvil_mine", 5)
     async with dev_chain(fork=ForkSettings(door.url)) as ask:
         await ask("anvil_mine", 2_000)

@@ -11,9 +11,9 @@ from eth_abi.abi import encode as encode_abi
 from chandlery.node.devchain.sources.project import Sources
 from chandlery.node.devchain.sources.source_map import SourceMap
 from chandlery.node.devchain.traces import (
-    Contracts,
-    amount,
-    line_of,
+    TraceContracts,
+    format_amount,
+    format_console_call,
     tree_lines,
 )
 from chandlery.node.primitives.keccak import keccak256
@@ -56,11 +56,11 @@ def event(position: int) -> dict[str, Any]:
 def lines(trace: dict[str, Any]) -> list[str]:
     shop = SourceMap("Shop.vy", CODE, {}, {}, (), name="Shop", abi=ABI)
     codes = {SHOP: CODE, OTHER: CODE + b"\1", PAYER: b""}
-    contracts = Contracts(Sources([shop]), codes, {})
+    contracts = TraceContracts(Sources([shop]), codes, {})
     return list(tree_lines(trace, contracts, lambda _, text: text))
 
 
-def test_events_stand_between_the_calls_where_they_happened() -> None:
+def test_trace_interleaves_events_and_calls_in_execution_order() -> None:
     inner = call("STATICCALL", OTHER, input=BUY, output=TRUE)
     borrowed = call("DELEGATECALL", OTHER, input=BUY, value="0x5", calls=[inner])
     logs = [event(1), event(2)]
@@ -82,7 +82,7 @@ def test_events_stand_between_the_calls_where_they_happened() -> None:
     ]
 
 
-def test_what_nobody_knows_appears_as_it_is() -> None:
+def test_unknown_calls_and_events_are_shown_as_hex() -> None:
     log = {"address": "0x" + "44" * 20, "topics": ["0x" + "05" * 32], "data": "0x06"}
     inside = [
         call("CALL", bytes(19) + b"\2", input="0x0102", output="0x03"),
@@ -104,16 +104,16 @@ def test_what_nobody_knows_appears_as_it_is() -> None:
     ]
 
 
-def test_a_reason_steers_no_terminal() -> None:
+def test_terminal_escapes_in_revert_reason_are_escaped() -> None:
     reason = bytes.fromhex("08c379a0") + encode(["string"], ["no\x1b[2J"])
     failed = call("CALL", SHOP, error="execution reverted", output="0x" + reason.hex())
     assert lines(failed) == ["[1,000] Shop ✗ execution reverted: no\\x1b[2J"]
 
 
-def test_amounts_are_exact() -> None:
-    assert amount(10**18) == "1 ether"
-    assert amount(10**21 + 10**12) == "1,000.000001 ether"
-    assert amount(999) == "999 wei"
+def test_ether_amounts_are_formatted_exactly() -> None:
+    assert format_amount(10**18) == "1 ether"
+    assert format_amount(10**21 + 10**12) == "1,000.000001 ether"
+    assert format_amount(999) == "999 wei"
 
 
 # These tests cover the decoding of console output.
@@ -162,8 +162,8 @@ def by_vyper(kinds: str, *values: Any) -> bytes:
         (logged(["string"], "x")[:40], None),
     ],
 )
-def test_a_call_of_the_console_is_a_line(data: bytes, line: str | None) -> None:
-    assert line_of(data) == ("0x" + data.hex() if line is None else line)
+def test_console_log_call_is_decoded_to_a_line(data: bytes, line: str | None) -> None:
+    assert format_console_call(data) == ("0x" + data.hex() if line is None else line)
 
 
 async def say(ask: Asker, at: str, text: str, method: str, **fields: Any) -> Any:
@@ -172,7 +172,7 @@ async def say(ask: Asker, at: str, text: str, method: str, **fields: Any) -> Any
     return await ask(method, request)
 
 
-async def test_what_transactions_and_calls_print_is_told_and_logged(
+async def test_console_output_of_transactions_and_calls_is_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO, "chandlery.dev")
@@ -182,13 +182,15 @@ async def test_what_transactions_and_calls_print_is_told_and_logged(
             lambda news: told.extend(news[1].printed)
         )
         await ask.send(to=PRINTER)
-        assert not ask.node.report.explainer.prints  # Tracing is not enabled yet.
+        assert (
+            not ask.node.report.explainer.uses_console_log
+        )  # Tracing is not enabled yet.
         await ask("anvil_setCode", PRINTER, PRINTS)
         await ask("anvil_setCode", CALLER, FAILS_AFTER)
         await say(ask, PRINTER, "in a transaction", "eth_sendTransaction")
         await say(ask, PRINTER, "in a call", "eth_call")
         await say(ask, CALLER, "before a failure", "eth_sendTransaction", gas="0x20000")
-        await ask.node.report.settled()
+        await ask.node.report.wait_until_idle()
         assert told == ["in a transaction", "in a call", "before a failure"]
     for text in told:
         assert f"    {text}\n" in caplog.text

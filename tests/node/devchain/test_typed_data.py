@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from eth_account._utils.encode_typed_data.encoding_and_hashing import hash_struct
 
-from chandlery.node.devchain.wallet import digest_of
+from chandlery.node.devchain.wallet import typed_data_digest
 from chandlery.node.primitives.keccak import keccak256
 
 WALLET = "0xCD2a3d9F938E13CD947Ec05AbC7FE734Df8DD826"
@@ -60,10 +60,10 @@ def expected(data: dict[str, Any]) -> bytes:
     return keccak256(b"\x19\x01" + b"".join(parts))
 
 
-def test_the_example_of_the_standard() -> None:
+def test_digest_matches_the_eip_712_example() -> None:
     digest = "be609aee343fb3c4b28e1df9e632fca64fcfaede20f02e86244efddf30957bd2"
-    assert digest_of(document()).hex() == digest
-    assert digest_of(json.dumps(document())).hex() == digest
+    assert typed_data_digest(document()).hex() == digest
+    assert typed_data_digest(json.dumps(document())).hex() == digest
 
 
 @pytest.mark.parametrize(
@@ -78,15 +78,15 @@ def test_the_example_of_the_standard() -> None:
         {"types": {**TYPES, "Unused": [{"name": "mails", "type": "Mail[]"}]}},
     ],
 )
-def test_the_types_named_are_hashed_and_nothing_else(changes: dict[str, Any]) -> None:
+def test_digest_hashes_only_referenced_types(changes: dict[str, Any]) -> None:
     data = document(**changes)
-    assert digest_of(data) == expected(data)
+    assert typed_data_digest(data) == expected(data)
 
 
-def test_types_may_refer_to_themselves() -> None:
+def test_recursive_struct_types_are_supported() -> None:
     types = {**TYPES, "Node": [{"name": "next", "type": "Node"}]}
     data = document(types=types, primaryType="Node", message={"next": {"next": None}})
-    assert digest_of(data) == expected(data)
+    assert typed_data_digest(data) == expected(data)
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -115,7 +115,7 @@ def test_values_are_encoded_as_eth_account_does(seed: int) -> None:
     for _ in range(random.randint(0, 2)):
         kind, value = kind + random.choice(["[]", "[2]"]), [value, value]
     data = with_type(kind, value)
-    assert digest_of(data) == expected(data)
+    assert typed_data_digest(data) == expected(data)
 
 
 @pytest.mark.parametrize(
@@ -148,8 +148,6 @@ def test_values_are_encoded_as_eth_account_does(seed: int) -> None:
         (with_type("bool[]", [True] * 100_001), "more than 100,000 values"),
     ],
 )
-def test_what_cannot_be_signed_is_refused_with_its_reason(
-    data: Any, reason: str
-) -> None:
+def test_invalid_typed_data_is_rejected_with_a_reason(data: Any, reason: str) -> None:
     with pytest.raises(ValueError, match=reason):
-        digest_of(data)
+        typed_data_digest(data)

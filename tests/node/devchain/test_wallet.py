@@ -24,7 +24,7 @@ async def ask() -> AsyncIterator[Asker]:
         yield asker
 
 
-async def test_the_accounts_are_those_that_everyone_knows(ask: Asker) -> None:
+async def test_default_accounts_match_anvil_and_hardhat(ask: Asker) -> None:
     accounts = await ask("eth_accounts")
     assert len(accounts) == 10
     assert accounts[0] == "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266"
@@ -32,7 +32,7 @@ async def test_the_accounts_are_those_that_everyone_knows(ask: Asker) -> None:
     assert await ask.balance(accounts[9]) == 10_000 * ETHER
 
 
-def test_another_mnemonic_gives_what_wallets_derive() -> None:
+def test_custom_mnemonic_derives_same_keys_as_eth_account() -> None:
     words = (
         "legal winner thank year wave sausage worth useful legal winner thank yellow"
     )
@@ -41,7 +41,9 @@ def test_another_mnemonic_gives_what_wallets_derive() -> None:
     assert derive_accounts(words)[3].secret == bytes(expected.key)
 
 
-async def test_messages_are_signed_as_wallets_do(ask: Asker) -> None:
+async def test_personal_sign_and_eth_sign_produce_eip_191_signatures(
+    ask: Asker,
+) -> None:
     signed = await ask("personal_sign", "0x68656c6c6f", ask.accounts[1])
     signer = Account.recover_message(encode_defunct(text="hello"), signature=signed)
     assert signer.lower() == ask.accounts[1]
@@ -86,7 +88,9 @@ async def test_transactions_of_every_type_are_sent(
     assert (receipt["status"], receipt["type"]) == ("0x1", kind)
 
 
-async def test_a_signed_transaction_can_be_sent_by_anyone(ask: Asker) -> None:
+async def test_sign_transaction_output_can_be_sent_as_raw_transaction(
+    ask: Asker,
+) -> None:
     request = {"from": ask.accounts[3], "to": TO, "value": "0x2"}
     signed = await ask("eth_signTransaction", request)
     assert Account.recover_transaction(signed["raw"]).lower() == ask.accounts[3]
@@ -95,7 +99,7 @@ async def test_a_signed_transaction_can_be_sent_by_anyone(ask: Asker) -> None:
     assert await ask.balance(TO) == 2
 
 
-async def test_as_anvil_it_answers_with_the_raw_transaction_alone() -> None:
+async def test_sign_transaction_returns_only_raw_bytes_in_anvil_mode() -> None:
     async with dev_chain(compat="anvil") as ask:
         raw = await ask("eth_signTransaction", {"to": TO, "value": "0x2"})
         assert Account.recover_transaction(raw).lower() == ask.accounts[0]
@@ -117,7 +121,7 @@ async def test_a_wrong_chain_id_is_refused(ask: Asker) -> None:
         await ask.send(to=TO, chainId="0x1")
 
 
-async def test_the_deployer_of_deterministic_addresses_is_there(ask: Asker) -> None:
+async def test_create2_deployer_is_predeployed(ask: Asker) -> None:
     assert len(await ask("eth_getCode", DEPLOYER, "latest")) > 100
     init = "6001600c60003960016000f300"
     receipt = await ask.send(to=DEPLOYER, data="0x" + "00" * 32 + init)

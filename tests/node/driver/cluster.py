@@ -29,7 +29,13 @@ from chandlery.node.consensus.messages import (
 from chandlery.node.driver.context import DriverPorts, DriverSettings
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.heads import BlockAndReceipts, Topic
-from chandlery.node.driver.ports import Inbox, Lanes, NoJournal, PeerInfo, WireMessage
+from chandlery.node.driver.ports import (
+    Inbox,
+    NullJournal,
+    PeerInfo,
+    WireMessage,
+    WorkerThreads,
+)
 from chandlery.node.execution.executor import Executor, TxError
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.gossip.gossip import Gossip
@@ -124,7 +130,7 @@ class Hub:
         self.round_trips_ms: dict[Address, int] = {}
         """The round-trip time to each node, where known."""
 
-    def join(self, mesh: "Mesh") -> None:
+    def attach_host(self, mesh: "Mesh") -> None:
         """Connect the mesh to all others, except over cut links."""
         self.meshes[mesh.own] = mesh
         for other in list(self.meshes.values()):
@@ -132,13 +138,13 @@ class Hub:
                 mesh.connect(other)
                 other.connect(mesh)
 
-    def leave(self, own: Address) -> None:
+    def detach_host(self, own: Address) -> None:
         """Disconnect the node from all its peers."""
         gone = self.meshes.pop(own)
         for other in self.meshes.values():
             other.disconnect(gone)
 
-    def part(self, one: Address, other: Address) -> None:
+    def set_link_delay(self, one: Address, other: Address) -> None:
         """Cut a link in both directions."""
         self.cut |= {(one, other), (other, one)}
         if one in self.meshes and other in self.meshes:
@@ -149,7 +155,7 @@ class Hub:
         """Restore all links."""
         self.cut.clear()
         for mesh in list(self.meshes.values()):
-            self.join(mesh)
+            self.attach_host(mesh)
 
 
 def _keep(_: Address, __: Address, ___: WireMessage) -> bool:
@@ -208,7 +214,7 @@ class Mesh:
     def report(self, peer: Address, reason: str) -> None:
         self.reports.append((peer, reason))
 
-    def admit(self, validators: Sequence[Address]) -> None:
+    def set_allowed_validators(self, validators: Sequence[Address]) -> None:
         self.admitted.append(tuple(validators))
 
     def _on_connected(self, peer: Address) -> None:
@@ -251,7 +257,7 @@ class TestNode:
         self.executor = self.executor_of(self.directory.state, self.genesis)
         self.mesh = self.mesh_of(own, self.hub)
         self.pool = TxPool()
-        lanes = Lanes(inline, inline, inline, inline)  # type: ignore[arg-type]
+        lanes = WorkerThreads(inline, inline, inline, inline)  # type: ignore[arg-type]
         ports = DriverPorts(
             self.clock,
             lanes,
@@ -262,7 +268,9 @@ class TestNode:
             self.key,
             Secp256k1Verifier(),
             self.events.append,
-            FilePoolJournal(self.path / POOL_FILE) if self.keeps_pool else NoJournal(),
+            FilePoolJournal(self.path / POOL_FILE)
+            if self.keeps_pool
+            else NullJournal(),
             on_wasted=lambda *told: self.mesh.wasted.append(told),
         )
         gossip = Gossip(self.pool)
@@ -270,11 +278,11 @@ class TestNode:
         await self.driver.start()
         self.running = asyncio.get_running_loop().create_task(self.driver.run())
         self.mesh.inbox = self.driver.inbox
-        self.hub.join(self.mesh)
+        self.hub.attach_host(self.mesh)
 
     async def kill(self) -> None:
         """Stop the node between two event loop steps, without a clean shutdown."""
-        self.hub.leave(self.address)
+        self.hub.detach_host(self.address)
         self.mesh.inbox = None
         self.running.cancel()
         with suppress(asyncio.CancelledError, Exception):
@@ -351,7 +359,7 @@ class Cluster:
             found = {
                 stored.digest
                 for node in self.nodes
-                if (stored := node.store.at(height)) is not None
+                if (stored := node.store.block_at(height)) is not None
             }
             assert len(found) == 1, height
         return lowest

@@ -9,11 +9,11 @@ from eth_utils.address import to_checksum_address
 
 from chandlery.node.chain.changes import (
     CHANGES_CONTRACT,
-    DEPLOYER,
-    NOTICE,
+    CREATE2_DEPLOYER,
+    MIN_NOTICE_BLOCKS,
     SALT,
-    Change,
     ReleaseTooOld,
+    SettingsChange,
 )
 from chandlery.node.chain.contracts import changes_initcode
 from chandlery.node.chain.hardforks import Hardfork
@@ -34,7 +34,9 @@ FREE = replace(FAST, zero_base_fee=True, empty_block_period_ms=60_000)
 
 COUNTING = bytes.fromhex("60011e5f5260205ff3")
 """Initcode that deploys the number of leading zero bits of 1, using Osaka's CLZ."""
-COUNTED = Address(keccak256(b"\xff" + DEPLOYER + SALT + keccak256(COUNTING))[12:])
+COUNTED = Address(
+    keccak256(b"\xff" + CREATE2_DEPLOYER + SALT + keccak256(COUNTING))[12:]
+)
 
 
 def signed(node: TestNode, nonce: int, to: Address, data: bytes) -> bytes:
@@ -66,14 +68,14 @@ async def grow(node: TestNode, height: int) -> None:
         await node.include([transfer(0, nonce, tip=0, max_fee=0)])
 
 
-async def decide(nodes: list[TestNode], **settings: int) -> Change:
+async def decide(nodes: list[TestNode], **settings: int) -> SettingsChange:
     """Have three of four validators vote for the settings, and return the change."""
     first = nodes[0]
-    deployment = signed(first, 0, DEPLOYER, SALT + changes_initcode())
+    deployment = signed(first, 0, CREATE2_DEPLOYER, SALT + changes_initcode())
     await first.include([deployment])
-    height = first.driver.head.header.number + NOTICE + 5
-    change = Change.of(FREE, height)._replace(**settings)
-    data = keccak256(b"want(uint256)")[:4] + change.word.to_bytes(32, "big")
+    height = first.driver.head.header.number + MIN_NOTICE_BLOCKS + 5
+    change = SettingsChange.from_consensus(FREE, height)._replace(**settings)
+    data = keccak256(b"want(uint256)")[:4] + change.storage_word.to_bytes(32, "big")
     votes = [
         signed(node, int(node is first), CHANGES_CONTRACT, data) for node in nodes[:3]
     ]
@@ -83,7 +85,7 @@ async def decide(nodes: list[TestNode], **settings: int) -> Change:
 
 
 @pytest.mark.slow
-async def test_all_nodes_change_at_the_height_however_they_get_there(
+async def test_live_and_syncing_nodes_apply_settings_change_at_its_height(
     tmp_path: Path,
 ) -> None:
     cluster = Cluster(tmp_path, 4, FREE)
@@ -97,12 +99,12 @@ async def test_all_nodes_change_at_the_height_however_they_get_there(
         )
         height = change.height
         first = cluster.nodes[0]
-        await first.include([signed(first, 2, DEPLOYER, SALT + COUNTING)])
+        await first.include([signed(first, 2, CREATE2_DEPLOYER, SALT + COUNTING)])
         assert not code_at(first, COUNTED), "there is no such opcode yet"
         await grow(first, height - 3)
         await late.kill()
         await grow(first, height + 1)
-        await first.include([signed(first, 3, DEPLOYER, SALT + COUNTING)])
+        await first.include([signed(first, 3, CREATE2_DEPLOYER, SALT + COUNTING)])
         limits = [
             header.gas_limit
             for at in (height - 1, height, height + 1)
@@ -135,21 +137,23 @@ async def test_all_nodes_change_at_the_height_however_they_get_there(
         (Hardfork.OSAKA, Hardfork.PRAGUE, "osaka, which this node's pyevm"),
     ],
 )
-async def test_a_node_that_lacks_the_fork_says_so_and_stops(
+async def test_node_without_scheduled_hardfork_stops_with_release_too_old(
     tmp_path: Path, fork: int, newest: Hardfork, says: str
 ) -> None:
     cluster = Cluster(tmp_path, 1, FREE)
     [node] = cluster.nodes
     async with cluster:
         node.executor.newest_fork = newest
-        deployment = signed(node, 0, DEPLOYER, SALT + changes_initcode())
+        deployment = signed(node, 0, CREATE2_DEPLOYER, SALT + changes_initcode())
         await node.include([deployment])
-        change = Change.of(FREE, node.driver.head.header.number + NOTICE + 5)
+        change = SettingsChange.from_consensus(
+            FREE, node.driver.head.header.number + MIN_NOTICE_BLOCKS + 5
+        )
         data = keccak256(b"want(uint256)")[:4]
-        data += change._replace(fork=fork).word.to_bytes(32, "big")
+        data += change._replace(fork=fork).storage_word.to_bytes(32, "big")
         await node.include([signed(node, 1, CHANGES_CONTRACT, data)])
         await grow(node, change.height - 2)
-        await node.driver.submit([signed(node, 2, DEPLOYER, b"")])
+        await node.driver.submit([signed(node, 2, CREATE2_DEPLOYER, b"")])
         with pytest.raises(ReleaseTooOld, match=says):
             await node.running
         assert node.driver.head.header.number == change.height - 1

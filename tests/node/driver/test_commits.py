@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.driver.ports import Lanes, StorageFailed
+from chandlery.node.driver.ports import StorageFailed, WorkerThreads
 from chandlery.node.driver.recovery import recover
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.storage.block_store import SqliteBlockStore
 from tests.node.driver.cluster import Cluster, TestNode, genesis_of, inline, transfer
 
-LANES = Lanes(inline, inline, inline, inline)  # type: ignore[arg-type]
+LANES = WorkerThreads(inline, inline, inline, inline)  # type: ignore[arg-type]
 
 
 async def grown(path: Path, transactions: int) -> TestNode:
@@ -26,7 +26,7 @@ async def grown(path: Path, transactions: int) -> TestNode:
     return node
 
 
-async def test_a_lost_state_is_executed_again(tmp_path: Path) -> None:
+async def test_lost_state_is_rebuilt_by_reexecuting_blocks(tmp_path: Path) -> None:
     node = await grown(tmp_path, 3)
     shutil.rmtree(node.path / "state")
     await node.start()
@@ -37,18 +37,20 @@ async def test_a_lost_state_is_executed_again(tmp_path: Path) -> None:
     await node.kill()
 
 
-async def test_lost_lookups_are_made_anew(tmp_path: Path) -> None:
+async def test_lost_transaction_index_is_rebuilt_at_startup(tmp_path: Path) -> None:
     node = await grown(tmp_path, 3)
     for file in (node.path / "blocks").glob("index.db*"):
         file.unlink()
     await node.start()
     for nonce in range(3):
-        assert node.store.location(keccak256(transfer(0, nonce))) is not None
+        assert (
+            node.store.transaction_location(keccak256(transfer(0, nonce))) is not None
+        )
     assert node.store.indexed_height() == node.driver.head.header.number
     await node.kill()
 
 
-async def test_a_lost_block_log_under_a_newer_state_is_refused(tmp_path: Path) -> None:
+async def test_startup_fails_when_state_is_ahead_of_block_log(tmp_path: Path) -> None:
     node = await grown(tmp_path, 20)
     genesis = node.genesis
     identity = b"identity-16bytes"

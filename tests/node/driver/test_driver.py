@@ -5,7 +5,7 @@ from pathlib import Path
 from tests.node.driver.cluster import PAYEE, Cluster, transfer
 
 
-async def test_a_single_validator_makes_blocks_of_what_is_submitted(
+async def test_single_validator_includes_submitted_transactions(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
@@ -15,12 +15,12 @@ async def test_a_single_validator_makes_blocks_of_what_is_submitted(
         for head in heads:
             assert len(head.receipts) == len(head.hashes)
         height, position = last.header.number, len(last.hashes) - 1
-        assert node.store.location(last.hashes[-1]) == (height, position)
+        assert node.store.transaction_location(last.hashes[-1]) == (height, position)
         view = node.executor.view(last.header.digest)
         assert view.balance(PAYEE) == 20
 
 
-async def test_four_validators_agree_on_what_any_of_them_was_given(
+async def test_four_validators_include_transactions_submitted_to_any_node(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 4) as cluster:

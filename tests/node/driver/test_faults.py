@@ -17,7 +17,7 @@ from chandlery.node.execution.executor import (
     BlockEnv,
     BuildLimits,
     BuiltBlock,
-    Executed,
+    ExecutionResult,
 )
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.gossip.messages import TransactionBatch
@@ -63,7 +63,9 @@ async def until(condition: Callable[[], bool], nodes: list[TestNode]) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_three_of_four_go_on_and_the_fourth_catches_up(tmp_path: Path) -> None:
+async def test_chain_continues_with_one_validator_down_which_then_catches_up(
+    tmp_path: Path,
+) -> None:
     async with Cluster(tmp_path, 4) as cluster:
         one, *_, last = cluster.nodes
         await one.include([transfer(0, 0)])
@@ -74,10 +76,10 @@ async def test_three_of_four_go_on_and_the_fourth_catches_up(tmp_path: Path) -> 
         await last.start()
         await last.reach(height)
         assert cluster.agree() >= height
-        assert last.store.location(keccak256(transfer(0, 5))) is not None
+        assert last.store.transaction_location(keccak256(transfer(0, 5))) is not None
 
 
-async def test_an_empty_directory_is_filled_from_the_genesis_on(tmp_path: Path) -> None:
+async def test_new_node_syncs_from_genesis(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 4) as cluster:
         one = cluster.nodes[0]
         for nonce in range(4):
@@ -88,13 +90,15 @@ async def test_an_empty_directory_is_filled_from_the_genesis_on(tmp_path: Path) 
         await observer.start()
         height = one.driver.head.header.number
         await observer.reach(height)
-        assert observer.store.at(height) is not None
+        assert observer.store.block_at(height) is not None
         assert observer.driver.status().engine is not None
         await observer.kill()
 
 
 @pytest.mark.slow
-async def test_two_of_four_stop_and_go_on_when_a_third_returns(tmp_path: Path) -> None:
+async def test_chain_halts_without_quorum_and_resumes_when_quorum_returns(
+    tmp_path: Path,
+) -> None:
     async with Cluster(tmp_path, 4) as cluster:
         witness = Witness(cluster)
         one, two, three, four = cluster.nodes
@@ -112,12 +116,14 @@ async def test_two_of_four_stop_and_go_on_when_a_third_returns(tmp_path: Path) -
         await three.start()
         await one.reach(height + 3)
         await two.reach(height + 3)
-        assert one.store.location(keccak256(transfer(0, 1))) is not None
+        assert one.store.transaction_location(keccak256(transfer(0, 1))) is not None
         assert witness.contradictions == []
 
 
 @pytest.mark.slow
-async def test_all_killed_at_once_again_and_again(tmp_path: Path) -> None:
+async def test_repeated_crashes_of_all_validators_lose_no_final_block(
+    tmp_path: Path,
+) -> None:
     async with Cluster(tmp_path, 4) as cluster:
         witness = Witness(cluster)
         for nonce in range(6):
@@ -129,7 +135,10 @@ async def test_all_killed_at_once_again_and_again(tmp_path: Path) -> None:
             await asyncio.gather(*(node.kill() for node in cluster.nodes))
             for node in cluster.nodes:
                 await node.start()
-            found = [node.store.location(keccak256(raw)) for node in cluster.nodes]
+            found = [
+                node.store.transaction_location(keccak256(raw))
+                for node in cluster.nodes
+            ]
             assert any(found)
         height = max(node.driver.head.header.number for node in cluster.nodes)
         for node in cluster.nodes:
@@ -138,7 +147,7 @@ async def test_all_killed_at_once_again_and_again(tmp_path: Path) -> None:
         assert witness.contradictions == []
 
 
-async def test_a_proposal_is_fetched_when_gossip_brought_nothing(
+async def test_proposed_transactions_are_fetched_when_gossip_is_lost(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 4) as cluster:
@@ -147,7 +156,7 @@ async def test_a_proposal_is_fetched_when_gossip_brought_nothing(
         cluster.agree()
 
 
-async def test_a_prepared_block_is_committed_from_the_disk(tmp_path: Path) -> None:
+async def test_prepared_block_is_reloaded_from_disk_to_commit(tmp_path: Path) -> None:
     """Every node discards its executed blocks when it sends its COMMIT."""
     async with Cluster(tmp_path, 4) as cluster:
         nodes = {node.address: node for node in cluster.nodes}
@@ -155,7 +164,7 @@ async def test_a_prepared_block_is_committed_from_the_disk(tmp_path: Path) -> No
         def forget(sender: Address, _: Address, message: WireMessage) -> bool:
             if isinstance(message, CommitMessage):
                 bodies = nodes[sender].driver.inbox.context.bodies
-                bodies.forget_through(message.signed.payload.height)
+                bodies.evict_through(message.signed.payload.height)
             return False
 
         Witness(cluster, forget)
@@ -163,7 +172,7 @@ async def test_a_prepared_block_is_committed_from_the_disk(tmp_path: Path) -> No
         cluster.agree()
 
 
-async def test_a_prepared_block_outlives_the_crash_of_all(tmp_path: Path) -> None:
+async def test_prepared_block_survives_crash_of_all_validators(tmp_path: Path) -> None:
     """All nodes prepared the block, none saw a COMMIT, and the crash empties
     the pools.
     """
@@ -190,12 +199,12 @@ async def test_a_prepared_block_outlives_the_crash_of_all(tmp_path: Path) -> Non
             assert raw not in [entry for _, entry in node.pool.oldest(10)]
         for node in cluster.nodes:
             await node.reach(1)
-            assert node.store.location(keccak256(raw)) is not None
+            assert node.store.transaction_location(keccak256(raw)) is not None
         cluster.agree()
         assert witness.contradictions == []
 
 
-async def test_a_single_validator_finishes_what_it_had_prepared(
+async def test_single_validator_commits_its_prepared_block_after_crash(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No other node has the block's body, and the pool is lost."""
@@ -214,12 +223,12 @@ async def test_a_single_validator_finishes_what_it_had_prepared(
         await node.kill()
         await node.start()
         await node.reach(1)
-        stored = node.store.at(1)
+        stored = node.store.block_at(1)
         assert stored is not None
         assert stored.digest == prepared.digest
 
 
-async def test_a_full_disk_stops_signing_and_goes_on_when_there_is_room(
+async def test_full_disk_pauses_signing_until_space_is_freed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
@@ -235,16 +244,16 @@ async def test_a_full_disk_stops_signing_and_goes_on_when_there_is_room(
         await node.driver.submit([transfer(0, 1)])
         await until(lambda: node.driver.status().disk_full, [node])
         height = node.driver.head.header.number
-        assert node.store.at(1) is not None
+        assert node.store.block_at(1) is not None
         assert node.safety.load().height <= height
         monkeypatch.setattr(node.safety, "append", real)
         await node.reach(height + 2)
         assert not node.driver.status().disk_full
-        assert node.store.location(keccak256(transfer(0, 1))) is not None
+        assert node.store.transaction_location(keccak256(transfer(0, 1))) is not None
         assert signed > 0
 
 
-async def test_a_full_disk_under_the_block_store_loses_no_block(
+async def test_block_store_append_is_retried_after_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
@@ -260,11 +269,11 @@ async def test_a_full_disk_under_the_block_store_loses_no_block(
         height = node.driver.head.header.number
         monkeypatch.setattr(node.store, "append", real)
         await node.reach(height + 2)
-        assert node.store.location(keccak256(transfer(0, 0))) is not None
+        assert node.store.transaction_location(keccak256(transfer(0, 0))) is not None
 
 
 @pytest.mark.parametrize("part", ["safety", "store"])
-async def test_a_failed_write_ends_the_node_with_its_exit_code(
+async def test_failed_disk_write_stops_node_with_exit_code_4(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: str
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
@@ -298,7 +307,7 @@ async def test_without_its_safety_log_a_node_follows_and_does_not_sign(
         assert not (last.path / "safety.log").exists()
 
 
-async def test_more_than_f_without_their_safety_logs_end_with_exit_code_3(
+async def test_more_than_f_validators_without_safety_log_exit_with_code_3(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 4) as cluster:
@@ -315,7 +324,7 @@ async def test_more_than_f_without_their_safety_logs_end_with_exit_code_3(
         assert not two.running.done()
 
 
-async def test_a_restored_safety_log_is_noticed_and_not_contradicted(
+async def test_stale_safety_log_is_detected_and_causes_no_double_signing(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 4) as cluster:
@@ -349,7 +358,7 @@ async def test_a_restored_safety_log_is_noticed_and_not_contradicted(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("restored", ["folder", "safety.log", "nothing"])
-async def test_the_chain_reveals_an_old_copy_after_all_peers_have_restarted(
+async def test_stale_safety_log_is_detected_from_chain_after_peers_restart(
     tmp_path: Path, restored: str
 ) -> None:
     """Every folder is also moved, which alone must not stop a validator's signing."""
@@ -405,7 +414,7 @@ class WrongRoot(PyEvmExecutor):
 
 
 @pytest.mark.slow
-async def test_a_proposer_of_invalid_blocks_costs_rounds_and_nothing_else(
+async def test_chain_progresses_past_proposer_of_invalid_blocks(
     tmp_path: Path,
 ) -> None:
     cluster = Cluster(tmp_path, 4)
@@ -438,7 +447,7 @@ class Diverging(PyEvmExecutor):
         before = raws.index(self.poison) if self.poison in raws else len(raws)
         return super().build(parent, env, raws[:before], limits)
 
-    def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
+    def execute(self, block: bytes, time_ms: int | None = None) -> ExecutionResult:
         if self.poison in block:
             raise RuntimeError("a bug")
         return super().execute(block, time_ms)
@@ -488,5 +497,5 @@ async def test_a_transaction_that_breaks_the_builder_is_quarantined(
         assert gone.hash == keccak256(Breaking.poison)
         assert "a bug" in gone.detail
         await node.include([transfer(1, 0)])
-        assert node.store.location(keccak256(raws[2])) is not None
-        assert node.store.location(keccak256(Breaking.poison)) is None
+        assert node.store.transaction_location(keccak256(raws[2])) is not None
+        assert node.store.transaction_location(keccak256(Breaking.poison)) is None

@@ -22,13 +22,13 @@ from chandlery.node.consensus.messages import (
 from chandlery.node.driver.context import (
     TRANSFER_GAS,
     DriverSettings,
-    reference_of,
+    block_reference,
 )
 from chandlery.node.driver.driver import Driver
-from chandlery.node.driver.fetching import MAX_ANSWER_MS
+from chandlery.node.driver.fetching import BLOCK_RESPONSE_TIMEOUT_MS
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.driver.signatures import FORWARDS_BURST
-from chandlery.node.execution.executor import Executed, ExecutionTimeout
+from chandlery.node.execution.executor import ExecutionResult, ExecutionTimeout
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.gossip.messages import (
     MAX_TRANSACTION_BYTES,
@@ -106,7 +106,7 @@ def padded(proposal: ProposalMessage, *raws: bytes) -> ProposalMessage:
     [[b""], [b"\x02junk"], [b"\x02" * 100_000] * 41],
     ids=["empty", "junk", "oversized"],
 )
-def test_a_padded_transaction_list_counts_against_its_sender(
+def test_peer_sending_padded_transaction_list_is_penalized(
     net: Net, extra: list[bytes]
 ) -> None:
     def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
@@ -121,7 +121,7 @@ def test_a_padded_transaction_list_counts_against_its_sender(
     assert net.penalized() == {A}
 
 
-def test_a_relay_passes_on_the_true_transaction_hashes(net: Net) -> None:
+def test_relayed_proposal_carries_the_correct_transaction_hashes(net: Net) -> None:
     relayed = []
 
     def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage:
@@ -132,14 +132,14 @@ def test_a_relay_passes_on_the_true_transaction_hashes(net: Net) -> None:
         return sent
 
     async def scenario() -> None:
-        net.hub.part(A, D)
+        net.hub.set_link_delay(A, D)
         await net.reach(D, 1)
 
     net.run(change, scenario)
     assert set(relayed) == {(D, ())}
 
 
-def test_a_synced_block_with_an_empty_item_counts_against_its_sender(net: Net) -> None:
+def test_peer_serving_block_with_empty_transaction_is_penalized(net: Net) -> None:
     def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
         if sender == A and isinstance(sent, Blocks):
             raw, certificate = sent.blocks[0]
@@ -151,12 +151,12 @@ def test_a_synced_block_with_an_empty_item_counts_against_its_sender(net: Net) -
     assert net.penalized() == {A}
 
 
-def test_a_slow_validator_finishes_a_prepared_block_without_its_proposer(
+def test_slow_validator_commits_prepared_block_after_proposer_fails(
     net: Net, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
         if sender == A and isinstance(sent, CommitMessage):
-            net.hub.leave(A)
+            net.hub.detach_host(A)
             net.hub.drop = lambda sender, *_: sender == A
             return None
         return sent
@@ -164,7 +164,7 @@ def test_a_slow_validator_finishes_a_prepared_block_without_its_proposer(
     async def scenario() -> None:
         execute = net.drivers[D].executor.execute
 
-        def slow(block: bytes, time_ms: int | None = None) -> Executed:
+        def slow(block: bytes, time_ms: int | None = None) -> ExecutionResult:
             if time_ms is not None:
                 raise ExecutionTimeout("too slow")
             return execute(block)
@@ -179,7 +179,7 @@ def test_a_slow_validator_finishes_a_prepared_block_without_its_proposer(
 def test_a_block_that_arrives_after_the_request_timeout_is_accepted(net: Net) -> None:
     def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
         if isinstance(sent, BlockByDigest):
-            delay_s = 2 * MAX_ANSWER_MS / 1000
+            delay_s = 2 * BLOCK_RESPONSE_TIMEOUT_MS / 1000
             asyncio.get_running_loop().call_later(delay_s, net.send, sender, to, sent)
         is_lost = to == D and isinstance(sent, ProposalMessage | Blocks | BlockByDigest)
         return None if is_lost else sent
@@ -188,7 +188,7 @@ def test_a_block_that_arrives_after_the_request_timeout_is_accepted(net: Net) ->
     assert net.penalized() == set()
 
 
-def test_one_false_height_does_not_change_the_sync_status(net: Net) -> None:
+def test_false_height_from_one_peer_does_not_change_sync_status(net: Net) -> None:
     def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
         if sender == D and isinstance(sent, Status):
             return replace(sent, height=10**12)
@@ -205,7 +205,7 @@ def test_one_false_height_does_not_change_the_sync_status(net: Net) -> None:
 
 
 @pytest.mark.parametrize("oldest", [2, 1], ids=["announced", "older release"])
-def test_a_node_behind_pruned_peers_needs_a_snapshot_and_penalizes_nobody(
+def test_node_behind_pruned_peers_needs_snapshot_and_penalizes_no_peer(
     net: Net, oldest: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
@@ -229,7 +229,7 @@ def test_a_node_behind_pruned_peers_needs_a_snapshot_and_penalizes_nobody(
     assert net.penalized() == set()
 
 
-def test_forwarded_signature_requests_stay_within_the_limits_of_peers(net: Net) -> None:
+def test_forwarding_of_signature_requests_is_rate_limited(net: Net) -> None:
     forwarded = []
 
     def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage:
@@ -246,14 +246,16 @@ def test_forwarded_signature_requests_stay_within_the_limits_of_peers(net: Net) 
     assert [sorted(sent.asked) for sent in forwarded] == [[A, B, C, D]] * FORWARDS_BURST
 
 
-def test_a_transaction_that_exceeds_the_frame_limit_is_not_served_singly() -> None:
+def test_oversized_transaction_is_omitted_from_transactions_response() -> None:
     raws = transfer(0, 0), b"\x02" * (MAX_TRANSACTION_BYTES + 1)
     proposed = {keccak256(raw): raw for raw in raws}
-    answer = Gossip(TxPool()).answer(GetTransactions(1, tuple(proposed)), proposed)
+    answer = Gossip(TxPool()).response_for(
+        GetTransactions(1, tuple(proposed)), proposed
+    )
     assert answer.transactions == raws[:1]
 
 
-def test_a_relayed_false_list_does_not_fail_the_round_of_an_honest_proposer(
+def test_forged_relayed_hash_list_does_not_fail_honest_proposal(
     net: Net,
 ) -> None:
     """D forwards A's PROPOSAL with an unknown hash, and its copy arrives first."""
@@ -281,13 +283,13 @@ def with_junk(proposal: ProposalMessage, hub: Hub) -> tuple[ProposalMessage, Blo
     raws = tuple(b"\x02%d" % n for n in range(header.gas_limit // TRANSFER_GAS + 1))
     block = Block(replace(header, transactions_root=list_root(raws)), raws)
     payload = replace(proposal.signed.payload, digest=block.digest)
-    draft = ProposalDraft(payload, reference_of(block))
+    draft = ProposalDraft(payload, block_reference(block))
     signed = sign_draft(draft, hub.domain, key_of(ADDRESSES.index(A)))
     assert isinstance(signed, ProposalMessage)
     return signed, block
 
 
-def test_an_impossibly_long_list_is_neither_requested_nor_relayed(net: Net) -> None:
+def test_oversized_transaction_list_is_neither_requested_nor_relayed(net: Net) -> None:
     """Either would make honest validators exceed each other's rate limits."""
     forged: list[tuple[ProposalMessage, Block]] = []
     costs = []
@@ -305,7 +307,7 @@ def test_an_impossibly_long_list_is_neither_requested_nor_relayed(net: Net) -> N
         return sent
 
     async def scenario() -> None:
-        net.hub.part(A, D)
+        net.hub.set_link_delay(A, D)
         await net.reach(D, 1)
 
     net.run(change, scenario)
@@ -313,7 +315,7 @@ def test_an_impossibly_long_list_is_neither_requested_nor_relayed(net: Net) -> N
     assert net.penalized() == {A}
 
 
-def test_no_size_limit_refuses_a_block_that_a_quorum_committed(net: Net) -> None:
+def test_committed_block_is_accepted_despite_local_size_limit(net: Net) -> None:
     """Earlier releases vote for oversized blocks. Here D alone has a lower limit."""
 
     def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
@@ -330,7 +332,7 @@ def test_no_size_limit_refuses_a_block_that_a_quorum_committed(net: Net) -> None
 
 
 @pytest.mark.parametrize("oldest", [1, 10**9], ids=["false height", "false pruning"])
-def test_one_false_height_does_not_make_a_node_with_few_peers_unready(
+def test_false_peer_height_does_not_make_node_with_few_peers_unready(
     net: Net, oldest: int
 ) -> None:
     def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
@@ -341,7 +343,7 @@ def test_one_false_height_does_not_make_a_node_with_few_peers_unready(
 
     async def scenario() -> None:
         await net.reach(A, 1)
-        net.hub.part(A, C)
+        net.hub.set_link_delay(A, C)
         for _ in range(20):
             await asyncio.sleep(0.7)
             status = net.drivers[A].status()

@@ -23,13 +23,13 @@ from tests.node.driver.cluster import (
 NEVER_MS = 3_600_000
 
 
-async def test_a_follower_of_one_validator_and_its_follower_wait_for_nothing(
+async def test_chained_followers_sync_blocks_without_grace_period(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The grace periods that favour consensus must not apply to a follower that cannot
     hear the votes and learns of blocks after the validators.
     """
-    runner = "chandlery.node.driver.transactions.AFTER_COMMIT_MS"
+    runner = "chandlery.node.driver.transactions.MAX_ANNOUNCE_DELAY_MS"
     monkeypatch.setattr(runner, NEVER_MS)
     patient = replace(SETTINGS, sync_grace_ms=NEVER_MS, status_interval_ms=NEVER_MS)
     cluster = Cluster(tmp_path, 4)
@@ -44,8 +44,8 @@ async def test_a_follower_of_one_validator_and_its_follower_wait_for_nothing(
         first, second = followers
         for node in cluster.nodes:
             if node is not source:
-                hub.part(first.address, node.address)
-            hub.part(second.address, node.address)
+                hub.set_link_delay(first.address, node.address)
+            hub.set_link_delay(second.address, node.address)
         for follower in followers:
             await follower.start()
         await second.reach(source.driver.head.header.number + 3)
@@ -54,28 +54,30 @@ async def test_a_follower_of_one_validator_and_its_follower_wait_for_nothing(
 
 
 @pytest.mark.parametrize(("missing", "grace_ms"), [(0, SETTINGS.sync_grace_ms), (1, 0)])
-async def test_only_a_follower_of_all_validators_waits_for_their_votes(
+async def test_sync_grace_period_needs_links_to_all_validators(
     tmp_path: Path, missing: int, grace_ms: int
 ) -> None:
     """If the follower is linked to three of four validators, the fourth may propose."""
     async with Cluster(tmp_path, 4) as cluster:
         follower = TestNode(tmp_path / "f", cluster.genesis, key_of(40), cluster.hub)
         for node in cluster.nodes[:missing]:
-            cluster.hub.part(follower.address, node.address)
+            cluster.hub.set_link_delay(follower.address, node.address)
         await follower.start()
         await follower.reach(cluster.nodes[0].driver.head.header.number + 3)
-        limits = follower.driver.inbox.catching_up.machine.limits
+        limits = follower.driver.inbox.sync_runner.state_machine.limits
         await follower.kill()
     assert limits.grace_ms == grace_ms
 
 
-async def test_a_follower_offers_again_what_the_validators_evicted(
+async def test_follower_resends_transactions_evicted_by_validators(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The validators' pools are about as large as the follower's, so a size difference
     cannot be what triggers the new offer.
     """
-    monkeypatch.setattr("chandlery.node.driver.transactions.OVERDUE_MS", 100)
+    monkeypatch.setattr(
+        "chandlery.node.driver.transactions.RESEND_PENDING_INTERVAL_MS", 100
+    )
     async with Cluster(tmp_path, 1) as cluster, asyncio.timeout(DEADLINE_S):
         (validator,) = cluster.nodes
         follower = TestNode(tmp_path / "f", cluster.genesis, key_of(40), cluster.hub)

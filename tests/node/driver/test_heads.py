@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-def test_subscribers_hear_in_the_order_they_came_until_they_stop() -> None:
+def test_subscribers_are_called_in_order_until_they_unsubscribe() -> None:
     topic, heard = Topic[int](), list[tuple[str, int]]()
     stop = topic.subscribe(lambda news: heard.append(("first", news)))
     topic.subscribe(lambda news: heard.append(("second", news)))
@@ -22,7 +22,7 @@ def test_subscribers_hear_in_the_order_they_came_until_they_stop() -> None:
     assert heard == [("first", 1), ("second", 1), ("second", 2)]
 
 
-def test_the_same_call_may_subscribe_twice_and_stop_once() -> None:
+def test_callback_subscribed_twice_can_be_unsubscribed_once() -> None:
     topic, heard = Topic[int](), list[int]()
     stop = topic.subscribe(heard.append)
     topic.subscribe(heard.append)
@@ -31,7 +31,7 @@ def test_the_same_call_may_subscribe_twice_and_stop_once() -> None:
     assert heard == [7]
 
 
-def test_who_stops_while_it_is_told_disturbs_nobody() -> None:
+def test_unsubscribing_during_publish_does_not_skip_other_subscribers() -> None:
     topic, heard = Topic[int](), list[int]()
     stops: list[Callable[[], None]] = []
 
@@ -46,7 +46,7 @@ def test_who_stops_while_it_is_told_disturbs_nobody() -> None:
     assert heard == [1, 1, 2]
 
 
-async def test_what_is_published_soon_comes_in_order_after_what_is_due() -> None:
+async def test_publish_soon_delivers_in_order_after_queued_callbacks() -> None:
     topic, heard = Topic[int](), list[int]()
     topic.subscribe(heard.append)
     asyncio.get_running_loop().call_soon(heard.append, 0)

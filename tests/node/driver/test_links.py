@@ -12,20 +12,20 @@ import pytest
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.consensus.events import Event, RoutesChanged
 from chandlery.node.driver.context import (
-    Alarm,
-    Context,
+    DriverContext,
     DriverPorts,
     DriverSettings,
     DriverTasks,
+    Timer,
 )
 from chandlery.node.driver.heads import FinalBlock
-from chandlery.node.driver.links import CORRECTION_MS, PeerExchange, Routes
-from chandlery.node.driver.ports import Lanes, PeerInfo, WireMessage
+from chandlery.node.driver.links import CORRECTION_DELAY_MS, PeerExchange, RelayRoutes
+from chandlery.node.driver.ports import PeerInfo, WireMessage, WorkerThreads
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.gossip.messages import NodeRecords, Unlinked
 from chandlery.node.gossip.records import (
     FORWARD_DELAY_MS,
-    RENEW_MS,
+    RENEW_INTERVAL_MS,
     AddressBook,
     NodeRecord,
     RecordKind,
@@ -79,9 +79,9 @@ class Node:
             network=self.network,
             signer=OWN,
             verifier=Secp256k1Verifier(),
-            book=self.book,
+            address_book=self.book,
             records=SimpleNamespace(save=self.saved.append),
-            lanes=SimpleNamespace(background=self._run),
+            workers=SimpleNamespace(background=self._run),
         )
         settings = DriverSettings(
             endpoint=endpoint,
@@ -94,7 +94,7 @@ class Node:
             domain=DOMAIN,
             tasks=self,
             now_ms=0,
-            alarm=lambda on_due: Alarm(clock, on_due),  # type: ignore[arg-type]
+            create_timer=lambda on_due: Timer(clock, on_due),  # type: ignore[arg-type]
         )
         self._context = context
         self.exchange = PeerExchange(context)
@@ -131,7 +131,7 @@ def says(key: PrivateKey, location: str, at_s: int = WALL_S) -> NodeRecord:
     return sign_record(key, DOMAIN, RecordKind.PEERS, at_s * 1000, location)
 
 
-async def test_who_connects_gets_all_that_is_known_and_others_get_news() -> None:
+async def test_new_peer_gets_all_address_records_and_others_get_updates() -> None:
     node = Node("own.example:1", "https://own.example")
     node.pass_ms(FORWARD_DELAY_MS)
     node.connect(ANNA, "10.0.0.2")
@@ -151,22 +151,22 @@ async def test_who_connects_gets_all_that_is_known_and_others_get_news() -> None
     assert moved in node.saved[-1]
 
 
-async def test_a_network_that_sets_nothing_is_told_nothing() -> None:
+async def test_node_without_configured_address_sends_no_records() -> None:
     node = Node()
     node.connect(ANNA, "10.0.0.2", wire=3)
-    node.pass_ms(RENEW_MS)
+    node.pass_ms(RENEW_INTERVAL_MS)
     assert node.network.sent == []
     assert node.book.all(WALL_S * 1000) == []
 
 
-async def test_an_earlier_release_is_told_nothing() -> None:
+async def test_address_records_are_not_sent_to_older_wire_version() -> None:
     node = Node("own.example:1")
     node.connect(ANNA, "10.0.0.2", wire=3)
     node.pass_ms(FORWARD_DELAY_MS)
     assert node.network.sent == []
 
 
-async def test_a_record_of_another_key_costs_its_sender_the_trust() -> None:
+async def test_peer_sending_forged_address_record_is_penalized() -> None:
     node = Node()
     node.connect(ANNA, "10.0.0.2")
     true = says(BEN, "ben.example:1")
@@ -190,7 +190,7 @@ FIELDS = ("kind", "at_ms", "location", "signature")
     ],
     ids=["of a member", "of itself", "of a third", "dialled", "by a member"],
 )
-async def test_a_stranger_that_comes_in_introduces_only_itself(
+async def test_inbound_non_member_may_announce_only_its_own_address(
     teller: PrivateKey, inbound: bool, about: PrivateKey, is_heard: bool
 ) -> None:
     node = Node()
@@ -199,7 +199,7 @@ async def test_a_stranger_that_comes_in_introduces_only_itself(
     assert bool(node.place_of(about)) == is_heard
 
 
-async def test_the_loopback_of_another_machine_is_nobodys_address() -> None:
+async def test_loopback_address_from_remote_peer_is_ignored() -> None:
     node = Node()
     node.connect(ANNA, "10.0.0.2")
     node.connect(BEN, "127.0.0.1")
@@ -210,22 +210,22 @@ async def test_the_loopback_of_another_machine_is_nobodys_address() -> None:
     assert node.place_of(CARLA)
 
 
-async def test_one_false_report_of_its_ip_address_does_not_hide_a_node() -> None:
+async def test_one_false_observed_ip_does_not_change_announced_address() -> None:
     node = Node(own_ip="10.0.0.1")
     node.connect(ANNA, "10.0.0.2:1", inbound=False)
     node.connect(BEN, "10.0.0.3:1", inbound=False)
     node.hear(ANNA, seen_as="10.9.9.9")
     node.hear(BEN, seen_as="10.0.0.1")
-    node.pass_ms(CORRECTION_MS)
+    node.pass_ms(CORRECTION_DELAY_MS)
     assert node.place_of(OWN) == "10.0.0.1:7"
 
 
-async def test_who_is_seen_elsewhere_by_two_members_says_so() -> None:
+async def test_node_announces_ip_address_observed_by_two_members() -> None:
     node = Node("10.0.0.1:7")
     node.connect(ANNA, "10.0.0.2:1", inbound=False)
     node.connect(BEN, "10.0.0.3:1", inbound=False)
     node.hear(ANNA, seen_as="10.9.9.9")
-    node.pass_ms(CORRECTION_MS)
+    node.pass_ms(CORRECTION_DELAY_MS)
     assert node.place_of(OWN) == "10.0.0.1:7"
     node.hear(BEN, seen_as="10.9.9.9")
     node.pass_ms(0)
@@ -242,7 +242,7 @@ async def test_who_is_seen_elsewhere_by_two_members_says_so() -> None:
         ("10.0.0.1:7 old.example:7", False),
     ],
 )
-async def test_where_it_was_seen_outlasts_a_restart_until_two_see_it_elsewhere(
+async def test_observed_address_survives_restart_until_two_peers_disagree(
     before: str, is_kept: bool
 ) -> None:
     """An address that only the operator could have set is removed with the setting."""
@@ -250,45 +250,45 @@ async def test_where_it_was_seen_outlasts_a_restart_until_two_see_it_elsewhere(
     node.connect(ANNA, "10.0.0.2:1", inbound=False)
     node.connect(BEN, "10.0.0.3:1", inbound=False)
     node.hear(ANNA, says(OWN, before, WALL_S + 1), seen_as="10.0.0.1")
-    node.pass_ms(RENEW_MS)
+    node.pass_ms(RENEW_INTERVAL_MS)
     assert node.place_of(OWN) == (before if is_kept else "10.0.0.1:7")
     node.hear(BEN, seen_as="10.0.0.1")
-    node.pass_ms(CORRECTION_MS)
+    node.pass_ms(CORRECTION_DELAY_MS)
     assert node.place_of(OWN) == "10.0.0.1:7"
 
 
-async def test_a_node_corrects_what_an_earlier_life_said_of_it() -> None:
+async def test_node_supersedes_its_own_future_dated_address_record() -> None:
     """The old record is dated in the future, and the node has since lost its disk."""
     node = Node("new.example:1")
     node.connect(ANNA, "10.0.0.2:1", inbound=False)
     node.hear(ANNA, says(OWN, "old.example:1", WALL_S + 3_600))
     assert node.place_of(OWN) == "old.example:1"
-    node.pass_ms(CORRECTION_MS)
+    node.pass_ms(CORRECTION_DELAY_MS)
     found = node.book.get(OWN.address, RecordKind.PEERS)
     assert found
     assert found.location == "new.example:1"
     assert found.at_ms == (WALL_S + 3_600) * 1000 + 1
 
 
-async def test_a_node_without_an_address_of_its_own_keeps_the_one_others_know() -> None:
+async def test_node_without_known_address_keeps_its_published_record() -> None:
     """The node has just started, and no peer has reported its observed address yet."""
     node = Node()
     node.connect(ANNA, "10.0.0.2")
     node.hear(ANNA, says(OWN, "own.example:1"))
-    node.pass_ms(CORRECTION_MS)
+    node.pass_ms(CORRECTION_DELAY_MS)
     assert node.place_of(OWN) == "own.example:1"
-    node.pass_ms(RENEW_MS)
+    node.pass_ms(RENEW_INTERVAL_MS)
     assert node.place_of(OWN) == "own.example:1"
 
 
-async def test_who_publishes_no_url_any_more_takes_it_back() -> None:
+async def test_node_without_public_url_withdraws_its_former_url() -> None:
     node = Node()
     former = sign_record(
         OWN, DOMAIN, RecordKind.PUBLIC, WALL_S * 1000, "https://own.example"
     )
     node.connect(ANNA, "10.0.0.2")
     node.hear(ANNA, former)
-    node.pass_ms(CORRECTION_MS)
+    node.pass_ms(CORRECTION_DELAY_MS)
     found = node.book.get(OWN.address, RecordKind.PUBLIC)
     assert found
     assert found.location == ""
@@ -299,12 +299,12 @@ def in_a_row(path: Path, validators: int = 4) -> Cluster:
     cluster = Cluster(path, validators, settings=PATIENT)
     for at, node in enumerate(cluster.nodes):
         for other in cluster.nodes[at + 2 :]:
-            cluster.hub.part(node.address, other.address)
+            cluster.hub.set_link_delay(node.address, other.address)
     return cluster
 
 
 @pytest.mark.slow
-async def test_all_agree_on_what_the_first_was_given(tmp_path: Path) -> None:
+async def test_validators_in_line_topology_reach_agreement(tmp_path: Path) -> None:
     async with in_a_row(tmp_path) as cluster:
         first, *_, last = cluster.nodes
         for nonce in range(3):
@@ -315,7 +315,7 @@ async def test_all_agree_on_what_the_first_was_given(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_restored_safety_log_is_noticed_by_who_is_out_of_reach(
+async def test_stale_safety_log_is_detected_via_indirectly_linked_validators(
     tmp_path: Path,
 ) -> None:
     """The only neighbour has forgotten signatures that the other
@@ -360,7 +360,7 @@ class Neighbourhood:
         unused: Any = None
         ports = DriverPorts(
             self,
-            Lanes(unused, unused, unused, unused),
+            WorkerThreads(unused, unused, unused, unused),
             unused,
             unused,
             unused,
@@ -369,17 +369,17 @@ class Neighbourhood:
             unused,  # type: ignore[arg-type]
         )
         genesis, pool = genesis_of(4), TxPool()
-        self.context = Context(
+        self.context = DriverContext(
             genesis=genesis,
             ports=ports,
             settings=DriverSettings(),
             pool=pool,
             tasks=DriverTasks(unused),
-            post=self.events.append,
-            head=FinalBlock.of_genesis(genesis),
+            post_event=self.events.append,
+            head=FinalBlock.from_genesis(genesis),
         )
         self.gossip = Gossip(pool)
-        self.routes = Routes(self.context, self.gossip)
+        self.routes = RelayRoutes(self.context, self.gossip)
 
     def connect(self, *peers: Address) -> None:
         for peer in peers:
@@ -395,7 +395,7 @@ class Neighbourhood:
         still missing.
         """
         self.at_ms += GRACE_MS
-        self.routes.tell()
+        self.routes.report_unlinked()
 
     # The Clock and Network interfaces
     def monotonic_ms(self) -> int:
@@ -409,7 +409,7 @@ class Neighbourhood:
         self.sent.append((peer, message))
 
 
-async def test_a_missing_link_is_told_to_the_other_validators_while_it_lasts() -> None:
+async def test_missing_link_is_announced_to_validators_until_restored() -> None:
     here = Neighbourhood()
     here.connect(ONE, FOLLOWER, OTHER)
     here.wait()
@@ -424,7 +424,7 @@ async def test_a_missing_link_is_told_to_the_other_validators_while_it_lasts() -
     await here.context.tasks.close()
 
 
-async def test_with_all_links_nothing_is_told() -> None:
+async def test_fully_linked_validator_announces_no_missing_links() -> None:
     here = Neighbourhood()
     here.connect(ONE, OTHER, LAST)
     here.disconnect(ONE)
@@ -434,7 +434,7 @@ async def test_with_all_links_nothing_is_told() -> None:
     await here.context.tasks.close()
 
 
-async def test_validators_stand_in_for_what_their_neighbours_lack() -> None:
+async def test_validator_sets_up_relay_routes_for_missing_links_of_peers() -> None:
     here = Neighbourhood()
     here.connect(ONE, OTHER, LAST, FOLLOWER)
     here.routes.on_unlinked(ONE, Unlinked((OTHER, HERE, FOLLOWER, ONE)))
@@ -449,7 +449,7 @@ async def test_validators_stand_in_for_what_their_neighbours_lack() -> None:
     await here.context.tasks.close()
 
 
-async def test_a_follower_neither_stands_in_nor_complains() -> None:
+async def test_follower_neither_relays_votes_nor_announces_missing_links() -> None:
     """There may be hundreds of followers, and each would send the same
     message again.
     """
@@ -461,7 +461,7 @@ async def test_a_follower_neither_stands_in_nor_complains() -> None:
     await here.context.tasks.close()
 
 
-async def test_a_follower_gives_orders_from_below_to_whom_it_follows() -> None:
+async def test_follower_routes_inbound_transactions_to_upstream_peers() -> None:
     here, below = Neighbourhood(FOLLOWER), key_of(9).address
     here.inbound = (below,)
     here.connect(ONE, below, OTHER)

@@ -46,21 +46,21 @@ from chandlery.node.consensus.messages import (
 from chandlery.node.consensus.safety import SafetyRecord, SafetyState
 from chandlery.node.driver import loop as loop_module
 from chandlery.node.driver.context import (
-    Body,
-    Context,
+    DriverContext,
     DriverPorts,
     DriverSettings,
     DriverTasks,
+    ExecutedBody,
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.loop import EngineLoop, RefusedForSafety
-from chandlery.node.driver.measures import entry_of
-from chandlery.node.driver.ports import DiskFull, Lanes
-from chandlery.node.execution.executor import Executed
+from chandlery.node.driver.measures import to_log_entry
+from chandlery.node.driver.ports import DiskFull, WorkerThreads
+from chandlery.node.execution.executor import ExecutionResult
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Signature
 from chandlery.node.storage.memory import MemoryBlockStore, MemorySafetyLog
-from chandlery.node.storage.safety_log import Binding
+from chandlery.node.storage.safety_log import SafetyLogBinding
 from chandlery.node.storage.system import SystemClock
 from chandlery.node.txpool.pool import TxPool
 from tests.node.driver.cluster import DEADLINE_S, genesis_of, inline, key_of
@@ -101,11 +101,11 @@ class World:
     def __init__(self, script: dict[type, list[list[Effect]]]) -> None:
         self.done: list[Any] = []
         self.failures: list[BaseException] = []
-        binding = Binding(bytes(16), KEY.address, GENESIS.digest)
+        binding = SafetyLogBinding(bytes(16), KEY.address, GENESIS.digest)
         self.store = MemoryBlockStore()
         self.safety = MemorySafetyLog(binding)
         self.engine = ScriptedEngine(script)
-        lanes = Lanes(inline, inline, inline, inline)  # type: ignore[arg-type]
+        lanes = WorkerThreads(inline, inline, inline, inline)  # type: ignore[arg-type]
         ports = DriverPorts(
             SystemClock(),
             lanes,
@@ -117,13 +117,13 @@ class World:
             Secp256k1Verifier(),
         )
         settings = DriverSettings(disk_retry_ms=1)
-        self.context = Context(
+        self.context = DriverContext(
             genesis=GENESIS,
             ports=ports,
             settings=settings,
             pool=TxPool(),
             tasks=DriverTasks(self.fail),
-            post=self.post,
+            post_event=self.post,
             head=FinalBlock(
                 Block(GENESIS.header, ()), (), ValidatorSet((KEY.address,))
             ),
@@ -149,7 +149,7 @@ class World:
     def load(self) -> SafetyState:
         return self.safety.load()
 
-    def forbid(self, height: int) -> None:
+    def forbid_signing(self, height: int) -> None:
         self.done.append(("forbid", height))
 
     def put_body(self, height: int, digest: bytes, block: bytes) -> None:
@@ -193,7 +193,7 @@ def pending(at_ms: int = 0) -> TransactionsPending:
     return TransactionsPending(at_ms)
 
 
-async def test_records_of_all_steps_share_one_write_before_anything_is_signed() -> None:
+async def test_queued_safety_records_are_written_in_one_batch_before_signing() -> None:
     steps = [[PersistSafetyRecord(record(n)), prepare(n)] for n in (0, 1, 2)]
     world = World({TransactionsPending: steps})  # type: ignore[dict-item]
     await world.run(pending(), pending(), pending(), until=6)
@@ -202,7 +202,7 @@ async def test_records_of_all_steps_share_one_write_before_anything_is_signed() 
     assert [r.round for r in world.noted] == [0, 1, 2]
 
 
-async def test_own_messages_are_stepped_before_what_came_earlier() -> None:
+async def test_own_messages_are_processed_before_other_queued_events() -> None:
     script: dict[type, list[list[Effect]]] = {TransactionsPending: [[prepare(0)]]}
     world = World(script)
     world.loop.post(pending())
@@ -220,7 +220,7 @@ async def test_own_messages_are_stepped_before_what_came_earlier() -> None:
     assert own.message.signed.author == KEY.address
 
 
-async def test_the_body_is_durable_before_the_record_and_the_signature() -> None:
+async def test_block_body_is_persisted_before_safety_record_and_signature() -> None:
     final = finals(1)[0]
     digest = final.header.digest
     effects: list[Effect] = [
@@ -229,14 +229,14 @@ async def test_the_body_is_durable_before_the_record_and_the_signature() -> None
         prepare(0),
     ]
     world = World({TransactionsPending: [effects]})
-    executed = Executed(digest, digest, (), (), (), None)
+    executed = ExecutionResult(digest, digest, (), (), (), None)
     reference = BlockReference(final.header, final.hashes)
-    world.context.bodies.add(Body(reference, final.encoded, (), executed))
+    world.context.bodies.add(ExecutedBody(reference, final.encoded, (), executed))
     await world.run(pending(), until=2)
     assert world.done == [("body", final.encoded), [0], ("broadcast", 0)]
 
 
-async def test_a_body_that_is_nowhere_ends_the_node() -> None:
+async def test_missing_block_body_stops_node_before_signing() -> None:
     effects: list[Effect] = [PersistBody(1, DIGEST), prepare(0)]
     world = World({TransactionsPending: [effects]})
     await world.run(pending(), until=2)
@@ -244,7 +244,7 @@ async def test_a_body_that_is_nowhere_ends_the_node() -> None:
     assert world.done == []
 
 
-async def test_a_body_that_sync_made_final_meanwhile_is_durable_already() -> None:
+async def test_body_already_stored_by_sync_is_not_persisted_again() -> None:
     final = finals(1)[0]
     effects: list[Effect] = [PersistBody(1, final.header.digest), prepare(0)]
     world = World({TransactionsPending: [effects]})
@@ -254,9 +254,7 @@ async def test_a_body_that_sync_made_final_meanwhile_is_durable_already() -> Non
     assert world.done == [("broadcast", 0)]
 
 
-async def test_nothing_is_signed_where_sync_made_another_block_final_meanwhile() -> (
-    None
-):
+async def test_node_skips_signing_for_height_already_finalized_by_sync() -> None:
     draft = SignAndBroadcast(PrepareDraft(Prepare(2, 0, DIGEST)))
     later = PersistSafetyRecord(replace(record(0), height=2))
     effects: list[Effect] = [
@@ -276,7 +274,7 @@ async def test_nothing_is_signed_where_sync_made_another_block_final_meanwhile()
     assert own.message.signed.payload.height == 2
 
 
-async def test_effects_are_performed_in_their_order() -> None:
+async def test_effects_are_executed_in_order() -> None:
     message = PrepareMessage(
         Signed(Prepare(1, 7, DIGEST), KEY.address, Signature(bytes(65)))
     )
@@ -300,7 +298,7 @@ async def test_effects_are_performed_in_their_order() -> None:
     ]
 
 
-async def test_nothing_is_signed_until_a_full_disk_has_room() -> None:
+async def test_signing_waits_for_safety_record_write_on_full_disk() -> None:
     effects: list[Effect] = [PersistSafetyRecord(record(0)), prepare(0)]
     world = World({TransactionsPending: [effects]})
     attempts = []
@@ -319,7 +317,7 @@ async def test_nothing_is_signed_until_a_full_disk_has_room() -> None:
     assert not world.context.disk_full
 
 
-async def test_halt_ends_the_node_with_exit_code_3() -> None:
+async def test_halt_effect_stops_node_with_exit_code_3() -> None:
     world = World({TransactionsPending: [[Halt("more than f lie")]]})
     await world.run(pending(), until=2)
     assert isinstance(world.failures[0], RefusedForSafety)
@@ -327,7 +325,7 @@ async def test_halt_ends_the_node_with_exit_code_3() -> None:
     assert "more than f lie" in str(world.failures[0])
 
 
-async def test_an_engine_that_fails_ends_the_node_and_not_whoever_posted() -> None:
+async def test_engine_exception_stops_node_without_raising_in_caller() -> None:
     world = World({})
 
     def fail(_: Event) -> list[Effect]:
@@ -342,7 +340,7 @@ async def test_an_engine_that_fails_ends_the_node_and_not_whoever_posted() -> No
     assert str(world.failures[0]) == "a broken engine"
 
 
-async def test_effects_of_events_that_come_while_it_waits_share_one_write() -> None:
+async def test_events_posted_together_share_one_safety_log_write() -> None:
     steps = [[], [PersistSafetyRecord(record(0))], [PersistSafetyRecord(record(1))]]
     world = World({TransactionsPending: steps})  # type: ignore[dict-item]
     world.context.tasks.spawn(world.loop.run())
@@ -354,7 +352,7 @@ async def test_effects_of_events_that_come_while_it_waits_share_one_write() -> N
     assert world.done == [[0, 1]]
 
 
-async def test_timers_fire_once_with_what_they_were_set_for_and_can_be_moved() -> None:
+async def test_rescheduled_timer_fires_once_with_its_height_and_round() -> None:
     now_ms = SystemClock().monotonic_ms()
     late = now_ms + 3_600_000
     first: list[Effect] = [
@@ -372,10 +370,10 @@ async def test_timers_fire_once_with_what_they_were_set_for_and_can_be_moved() -
     assert fired.at_ms >= now_ms + 5
 
 
-async def test_messages_of_peers_beyond_the_limit_are_dropped_and_counted(
+async def test_peer_messages_over_queue_limit_are_dropped_and_counted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(loop_module, "MAX_QUEUED", 2)
+    monkeypatch.setattr(loop_module, "MAX_QUEUED_EVENTS", 2)
     world = World({})
     message = PrepareMessage(
         Signed(Prepare(1, 0, DIGEST), KEY.address, Signature(bytes(65)))
@@ -387,10 +385,10 @@ async def test_messages_of_peers_beyond_the_limit_are_dropped_and_counted(
     assert world.loop.dropped_events == 3
 
 
-async def test_a_validator_keeps_its_reserve_when_another_peer_fills_the_queue(
+async def test_validator_has_reserved_queue_slots_when_another_peer_floods(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(loop_module, "MAX_QUEUED", 2)
+    monkeypatch.setattr(loop_module, "MAX_QUEUED_EVENTS", 2)
     world, reserve = World({}), loop_module.RESERVED_MESSAGES
     message = PrepareMessage(
         Signed(Prepare(1, 0, DIGEST), KEY.address, Signature(bytes(65)))
@@ -400,7 +398,7 @@ async def test_a_validator_keeps_its_reserve_when_another_peer_fills_the_queue(
     assert world.engine.seen == [flood] * 2 + [vote] * reserve
 
 
-async def test_proposals_that_wait_are_counted_by_the_transactions_they_name(
+async def test_queued_proposals_are_limited_by_transaction_hash_count(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(loop_module, "MAX_QUEUED_HASHES", 5)
@@ -416,16 +414,16 @@ async def test_proposals_that_wait_are_counted_by_the_transactions_they_name(
     assert world.loop.dropped_events == 2
 
 
-def test_log_entries_are_json_and_name_their_type() -> None:
+def test_event_log_entries_are_json_with_a_type_field() -> None:
     message = PrepareMessage(
         Signed(Prepare(1, 0, DIGEST), KEY.address, Signature(bytes(65)))
     )
-    entry = entry_of(MessageReceived(5, None, message))
+    entry = to_log_entry(MessageReceived(5, None, message))
     assert entry["type"] == "MessageReceived"
     assert entry["at_ms"] == 5
     assert entry["peer"] is None
     reference = BlockReference(finals(1)[0].header, (DIGEST,))
-    block = entry_of(ValidateBlock(1, 0, reference, PEER))
+    block = to_log_entry(ValidateBlock(1, 0, reference, PEER))
     assert block["proposer"] == PEER.hex()
     assert block["block"] == {
         "type": "BlockReference",

@@ -9,7 +9,7 @@ import pytest
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.driver.heads import FinalBlock
-from chandlery.node.driver.participation import SILENT_MS, Participation
+from chandlery.node.driver.participation import SILENT_AFTER_MS, ParticipationTracker
 from chandlery.node.primitives.types import Address
 from tests.node.driver.cluster import Cluster, genesis_of
 
@@ -30,50 +30,54 @@ def head_at(height: int, *members: Address) -> FinalBlock:
     return FinalBlock(block, (), ValidatorSet(members or (A, B, C, D)))
 
 
-def begun(height: int = 10) -> tuple[Participation, Clock]:
+def begun(height: int = 10) -> tuple[ParticipationTracker, Clock]:
     clock = Clock()
-    participation = Participation(lambda: clock.now_ms)
+    participation = ParticipationTracker(lambda: clock.now_ms)
     participation.on_head(head_at(height))
     return participation, clock
 
 
-def test_a_connected_validator_is_silent_after_some_blocks_and_seconds() -> None:
+def test_connected_validator_is_silent_after_block_and_time_thresholds() -> None:
     participation, clock = begun()
-    assert participation.signs(B, head_at(99), True), "too soon"
-    clock.now_ms = SILENT_MS
-    assert participation.signs(B, head_at(12), True), "only two blocks"
-    assert not participation.signs(B, head_at(13), True)
-    participation.note((B,), 13)
-    assert participation.signs(B, head_at(13), True)
+    assert participation.is_signing(B, head_at(99), True), "too soon"
+    clock.now_ms = SILENT_AFTER_MS
+    assert participation.is_signing(B, head_at(12), True), "only two blocks"
+    assert not participation.is_signing(B, head_at(13), True)
+    participation.record_signers((B,), 13)
+    assert participation.is_signing(B, head_at(13), True)
 
 
-def test_one_that_is_not_connected_has_the_time_for_its_turn() -> None:
+def test_disconnected_validator_is_silent_only_after_missing_its_turn() -> None:
     participation, clock = begun()
-    clock.now_ms = SILENT_MS
-    assert participation.signs(B, head_at(18), False)
-    assert not participation.signs(B, head_at(19), False)
+    clock.now_ms = SILENT_AFTER_MS
+    assert participation.is_signing(B, head_at(18), False)
+    assert not participation.is_signing(B, head_at(19), False)
 
 
-def test_one_that_left_signs_only_if_it_is_seen_since() -> None:
+def test_disconnected_validator_counts_as_signing_only_if_seen_later() -> None:
     participation, _ = begun()
     participation.on_disconnected(B, head_at(10))
-    participation.note((B,), 11)  # This is the last message that B sent.
-    assert not participation.signs(B, head_at(11), False)
-    participation.note((B,), 12)  # Another node relays a block that B proposed.
-    assert participation.signs(B, head_at(12), False)
+    participation.record_signers((B,), 11)  # This is the last message that B sent.
+    assert not participation.is_signing(B, head_at(11), False)
+    participation.record_signers(
+        (B,), 12
+    )  # Another node relays a block that B proposed.
+    assert participation.is_signing(B, head_at(12), False)
 
 
-def test_a_new_validator_has_time_to_begin_and_a_removed_one_is_forgotten() -> None:
+def test_added_or_readded_validator_gets_a_grace_period() -> None:
     participation, clock = begun()
-    clock.now_ms = SILENT_MS
+    clock.now_ms = SILENT_AFTER_MS
     participation.on_head(head_at(50, A, C, Address(b"\5" * 20)))
-    assert participation.signs(Address(b"\5" * 20), head_at(52, A), True)
+    assert participation.is_signing(Address(b"\5" * 20), head_at(52, A), True)
     participation.on_head(head_at(60))
-    assert participation.signs(B, head_at(61), True), "it begins anew"
+    assert participation.is_signing(B, head_at(61), True), "it begins anew"
 
 
 @pytest.mark.slow
-async def test_after_a_restart_the_blocks_tell_who_signed(tmp_path: Path) -> None:
+async def test_participation_is_restored_from_blocks_after_restart(
+    tmp_path: Path,
+) -> None:
     async with Cluster(tmp_path, 4) as cluster:
         last = cluster.nodes[3]
         await cluster.nodes[0].reach(2)

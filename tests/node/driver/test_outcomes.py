@@ -58,7 +58,9 @@ def reason_on(node: TestNode, raw: bytes) -> DropReason | None:
     return drop.reason if drop else None
 
 
-async def test_generous_gas_limits_share_a_block(tmp_path: Path) -> None:
+async def test_transactions_with_high_gas_limits_fit_in_one_block(
+    tmp_path: Path,
+) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         raws = [signed(CUSTOMERS[0], n, gas=FAST.gas_limit // 2) for n in range(20)]
         blocks = await cluster.nodes[0].include(raws)
@@ -84,7 +86,7 @@ async def test_a_dropped_transaction_can_be_sent_again_through_a_follower(
         await entry.include([payment])
 
 
-async def test_the_pool_follows_a_nonce_that_another_sender_raised(
+async def test_queued_transaction_runs_after_delegation_raises_sender_nonce(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
@@ -94,10 +96,12 @@ async def test_the_pool_follows_a_nonce_that_another_sender_raised(
         await node.include(
             [signed(CUSTOMERS[0], 0, gas=100_000, authorizationList=[permit])]
         )
-        await until(lambda: bool(node.store.location(keccak256(waiting))), [node])
+        await until(
+            lambda: bool(node.store.transaction_location(keccak256(waiting))), [node]
+        )
 
 
-async def test_the_pool_follows_a_balance_that_another_sender_spent(
+async def test_pool_drops_transaction_after_delegate_drains_sender_balance(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
@@ -132,7 +136,7 @@ class Timed(PyEvmExecutor):
         return replace(built, refused=((at, error),))
 
 
-async def test_only_a_transaction_that_no_round_has_time_for_is_dropped(
+async def test_transaction_is_quarantined_only_if_too_slow_for_any_round(
     tmp_path: Path,
 ) -> None:
     consensus = replace(FAST, build_time_ms=10)
@@ -159,7 +163,7 @@ async def test_a_restarted_node_is_at_the_head_only_when_peers_confirm_it(
     async with cluster:
         validator = cluster.nodes[0]
         await until(lambda: follower.driver.status().is_at_head, cluster.nodes)
-        cluster.hub.part(validator.address, follower.address)
+        cluster.hub.set_link_delay(validator.address, follower.address)
         assert not follower.driver.status().is_at_head
         await follower.kill()
         await validator.include([transfer(0, 0)])
@@ -168,4 +172,4 @@ async def test_a_restarted_node_is_at_the_head_only_when_peers_confirm_it(
         assert validator.driver.status().is_at_head
         cluster.hub.heal()
         await until(lambda: follower.driver.status().is_at_head, cluster.nodes)
-        assert follower.store.location(keccak256(transfer(0, 0)))
+        assert follower.store.transaction_location(keccak256(transfer(0, 0)))

@@ -18,18 +18,18 @@ from chandlery.node.chain.validators import (
 )
 from chandlery.node.consensus.events import Event, TransactionsPending
 from chandlery.node.driver.context import (
-    Context,
+    DriverContext,
     DriverPorts,
     DriverSettings,
     DriverTasks,
 )
 from chandlery.node.driver.heads import FinalBlock
-from chandlery.node.driver.pacing import LINGER_MS, RATE_WINDOW_MS, Pacing
-from chandlery.node.driver.ports import Lanes
+from chandlery.node.driver.pacing import LINGER_MS, RATE_WINDOW_MS, BlockPacer
+from chandlery.node.driver.ports import WorkerThreads
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.primitives.types import Address
 from chandlery.node.storage.memory import MemoryBlockStore, MemorySafetyLog
-from chandlery.node.storage.safety_log import Binding
+from chandlery.node.storage.safety_log import SafetyLogBinding
 from chandlery.node.txpool.pool import TxPool
 from tests.node.driver.cluster import (
     CHAIN_ID,
@@ -61,24 +61,24 @@ class Ground:
         self.executor = PyEvmExecutor(path, genesis)
         ports = DriverPorts(
             LoopClock(loop),
-            Lanes(inline, inline, inline, inline),  # type: ignore[arg-type]
+            WorkerThreads(inline, inline, inline, inline),  # type: ignore[arg-type]
             MemoryBlockStore(),
-            MemorySafetyLog(Binding(bytes(16), key.address, genesis.digest)),
+            MemorySafetyLog(SafetyLogBinding(bytes(16), key.address, genesis.digest)),
             self.executor,
             Mesh(key.address, Hub(SigningDomain(CHAIN_ID, genesis.digest))),
             key,
             Secp256k1Verifier(),
         )
-        self.context = Context(
+        self.context = DriverContext(
             genesis=genesis,
             ports=ports,
             settings=DriverSettings(),
             pool=TxPool(),
             tasks=DriverTasks(_fail),
-            post=self._post,
-            head=FinalBlock.of_genesis(genesis),
+            post_event=self._post,
+            head=FinalBlock.from_genesis(genesis),
         )
-        self.pacing = Pacing(self.context)
+        self.pacing = BlockPacer(self.context)
 
     def _post(self, event: Event) -> None:
         assert isinstance(event, TransactionsPending)
@@ -140,7 +140,7 @@ class Play(Protocol):
     ) -> list[int]: ...
 
 
-def test_the_first_transaction_is_named_at_once_and_only_once(play: Play) -> None:
+def test_first_transaction_notifies_engine_immediately_and_once(play: Play) -> None:
     async def scenario(ground: Ground) -> None:
         assert not ground.pacing.on_head(50)
         await asyncio.sleep(0.007)
@@ -188,7 +188,7 @@ def test_the_delay_ends_before_the_block_would_raise_the_base_fee(
 def test_a_proposer_that_missed_its_turn_gets_no_delay(play: Play) -> None:
     async def scenario(ground: Ground) -> None:
         ground.admit(1, 400)
-        context, others = ground.context, ValidatorSet.of([LATE, PROMPT])
+        context, others = ground.context, ValidatorSet.from_addresses([LATE, PROMPT])
         context.head = FinalBlock(
             Block(replace(context.head.header, coinbase=PROMPT), ()), (), others
         )
@@ -213,7 +213,7 @@ async def one_by_one(ground: Ground, included: int = 1) -> None:
         ground.context.pool.on_block([], [(who, 1, RICH)], 0)
 
 
-def test_transactions_that_come_one_after_another_never_wait(play: Play) -> None:
+def test_sequential_single_transactions_are_not_delayed(play: Play) -> None:
     times = play(one_by_one)
     assert times == [10_005 + 5 * n for n in range(6)]
 
@@ -242,7 +242,7 @@ def test_a_fixed_gathering_delay_replaces_the_linger(play: Play) -> None:
     assert play(partial(one_by_one, included=50), chosen)[-1] == 10_030
 
 
-def test_what_is_gone_when_its_time_comes_is_not_named(play: Play) -> None:
+def test_engine_is_not_notified_if_pool_empties_during_hold(play: Play) -> None:
     async def scenario(ground: Ground) -> None:
         ground.admit(1, 400)
         assert not await ground.commit(1_000)
@@ -255,7 +255,7 @@ def test_what_is_gone_when_its_time_comes_is_not_named(play: Play) -> None:
     assert play(scenario) == [0, 505]
 
 
-def test_after_closing_nothing_is_named(play: Play) -> None:
+def test_engine_is_not_notified_after_shutdown(play: Play) -> None:
     async def scenario(ground: Ground) -> None:
         ground.admit(1, 400)
         assert not await ground.commit(1_000)

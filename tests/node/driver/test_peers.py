@@ -9,18 +9,18 @@ import pytest
 
 from chandlery.node.chain.validators import SigningDomain
 from chandlery.node.driver.context import (
-    Context,
+    DriverContext,
     DriverPorts,
     DriverSettings,
     DriverTasks,
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.peers import (
-    BYTES_PER_S,
+    SERVE_BYTES_PER_S,
     BlockServer,
-    _size,
+    _response_size,
 )
-from chandlery.node.driver.ports import Lanes, StoredBlock, WireMessage
+from chandlery.node.driver.ports import StoredBlock, WireMessage, WorkerThreads
 from chandlery.node.driver.signatures import ObservedSignatures
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.gossip.messages import (
@@ -46,13 +46,13 @@ from tests.node.driver.test_virtual_time import LoopClock, VirtualLoop
 from tests.node.storage.samples import GENESIS, final_after, finals
 
 ONE, OTHER = Address(b"\x01" * 20), Address(b"\x02" * 20)
-SECOND = BYTES_PER_S
+SECOND = SERVE_BYTES_PER_S
 """Number of bytes that a peer may receive in one second."""
 
 
-def test_small_blocks_count_for_the_reading() -> None:
+def test_small_blocks_count_a_minimum_size_toward_rate_limit() -> None:
     empty, full = (b"header", b"seals"), (bytes(SECOND // 2), b"")
-    assert _size(Blocks(1, (empty,) * 500 + (full,))) == SECOND
+    assert _response_size(Blocks(1, (empty,) * 500 + (full,))) == SECOND
 
 
 class Served:
@@ -75,11 +75,16 @@ class Served:
     async def _serve(
         self, head: FinalBlock, asked: Sequence[tuple[Address, GetBlocks]]
     ) -> None:
-        clock, lanes = LoopClock(self._loop), Lanes(inline, inline, inline, inline)
+        clock, lanes = (
+            LoopClock(self._loop),
+            WorkerThreads(inline, inline, inline, inline),
+        )
         ports = DriverPorts(clock, lanes, self, None, None, self, key_of(0), None)
         failures: list[BaseException] = []
         pool, tasks = TxPool(), DriverTasks(failures.append)
-        context = Context(genesis_of(1), ports, DriverSettings(), pool, tasks, head)
+        context = DriverContext(
+            genesis_of(1), ports, DriverSettings(), pool, tasks, head
+        )
         serving = BlockServer(context, Gossip(pool), ObservedSignatures())
         for peer, request in asked:
             serving.on_get_blocks(peer, request)
@@ -112,7 +117,9 @@ def pairs_of(chain: Sequence[FinalBlock]) -> tuple[tuple[bytes, bytes], ...]:
         (1, 0, []),
     ],
 )
-def test_a_range_is_read_in_parts(first: int, count: int, parts: list[int]) -> None:
+def test_requested_block_range_is_read_in_chunks(
+    first: int, count: int, parts: list[int]
+) -> None:
     chain = finals(150)
     served = Served(chain, (ONE, GetBlocks(7, first, count)))
     assert served.parts == parts
@@ -127,7 +134,7 @@ def test_a_range_is_read_in_parts(first: int, count: int, parts: list[int]) -> N
         ([5_000_000, 1], [1, 1], 1),
     ],
 )
-def test_parts_and_answers_are_limited_in_bytes(
+def test_read_chunks_and_block_responses_are_limited_in_bytes(
     sizes: list[int], parts: list[int], sent: int
 ) -> None:
     chain, parent = [], GENESIS
@@ -149,14 +156,14 @@ def test_parts_and_answers_are_limited_in_bytes(
         (1, [ONE, ONE, ONE], 128, [224, 224]),
     ],
 )
-def test_parts_are_further_apart_for_a_peer_that_asks_twice(
+def test_repeated_block_requests_from_one_peer_are_served_slower(
     transactions: int, peers: list[Address], count: int, answered_ms: list[int]
 ) -> None:
     asked = [(peer, GetBlocks(7, 1, count)) for peer in peers]
     assert Served(finals(128, transactions), *asked).answered_ms == answered_ms
 
 
-def test_a_peer_that_keeps_asking_waits_for_what_it_got_and_no_other_does() -> None:
+def test_block_serving_rate_limit_is_per_peer() -> None:
     large = final_after(GENESIS, (b"\x02" * (SECOND * 3 // 4),))
     asked = [(peer, GetBlocks(7, 1, 1)) for peer in (ONE, ONE, OTHER)]
     assert Served([large], *asked).answered_ms == [0, 0, 250]
@@ -169,7 +176,7 @@ class Peer:
         self.mesh = Mesh(key_of(1).address, hub)
         self.mesh.inbox = self
         self.answers: asyncio.Queue[BlockByDigest] = asyncio.Queue()
-        hub.join(self.mesh)
+        hub.attach_host(self.mesh)
 
     async def ask(self, node: Address, digest: Hash32) -> bytes:
         self.mesh.send(node, GetBlockByDigest(1, 1, digest))

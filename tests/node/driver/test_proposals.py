@@ -23,7 +23,7 @@ from chandlery.node.execution.executor import (
     BlockEnv,
     BuildLimits,
     BuiltBlock,
-    Executed,
+    ExecutionResult,
     ExecutionTimeout,
 )
 from chandlery.node.execution.pyevm import PyEvmExecutor
@@ -53,7 +53,9 @@ def without_gossip(_: Address, __: Address, message: WireMessage) -> bool:
     return isinstance(message, TransactionBatch | GetBlocks)
 
 
-async def test_a_silent_proposer_costs_one_timeout(tmp_path: Path) -> None:
+async def test_body_is_fetched_from_another_peer_when_proposer_is_silent(
+    tmp_path: Path,
+) -> None:
     """The proposer ignores requests, so the block is fetched from another peer."""
     async with Cluster(tmp_path, 4) as cluster:
         one = cluster.nodes[0]
@@ -71,7 +73,9 @@ async def test_a_silent_proposer_costs_one_timeout(tmp_path: Path) -> None:
         await one.include([transfer(0, n) for n in range(10)])
         for node in cluster.nodes:
             await node.reach(one.driver.head.header.number)
-            assert node.store.location(keccak256(transfer(0, 9))) is not None
+            assert (
+                node.store.transaction_location(keccak256(transfer(0, 9))) is not None
+            )
         cluster.agree()
         assert refused > 0
 
@@ -94,7 +98,7 @@ class Altering(Mesh):
         super().send(peer, message)
 
 
-async def test_a_list_that_is_not_the_headers_does_not_condemn_the_block(
+async def test_block_is_finalized_despite_altered_transaction_list(
     tmp_path: Path,
 ) -> None:
     cluster = Cluster(tmp_path, 4)
@@ -137,7 +141,7 @@ class Lying(Mesh):
         super().send(peer, message)
 
 
-async def test_answers_that_are_not_what_was_asked_for_are_not_believed(
+async def test_forged_fetch_responses_are_rejected_and_sender_is_reported(
     tmp_path: Path,
 ) -> None:
     """A Byzantine proposer wastes only its own turns."""
@@ -153,7 +157,7 @@ async def test_answers_that_are_not_what_was_asked_for_are_not_believed(
         await until(lambda: any(node.mesh.reports for node in honest), cluster.nodes)
         for node in honest:
             await node.reach(height + 4)
-            assert node.store.location(keccak256(transfer(3, 99))) is None
+            assert node.store.transaction_location(keccak256(transfer(3, 99))) is None
         cluster.agree()
         mesh = liar.mesh
         assert isinstance(mesh, Lying)
@@ -162,7 +166,7 @@ async def test_answers_that_are_not_what_was_asked_for_are_not_believed(
         assert {peer for peer, _ in reported} == {liar.address}
 
 
-async def test_a_forged_body_under_a_true_header_is_passed_over(
+async def test_forged_block_body_is_reported_and_fetched_from_another_peer(
     tmp_path: Path,
 ) -> None:
     """Every peer except the last one asked sends a forged body."""
@@ -174,13 +178,18 @@ async def test_a_forged_body_under_a_true_header_is_passed_over(
     one.settings = replace(SETTINGS, request_timeout_ms=1_000 * DEADLINE_S // 2)
     async with cluster:
         await honest.include([transfer(0, 0)])
-        height, _ = honest.store.location(keccak256(transfer(0, 0))) or (0, 0)
-        stored = honest.store.at(height)
+        height, _ = honest.store.transaction_location(keccak256(transfer(0, 0))) or (
+            0,
+            0,
+        )
+        stored = honest.store.block_at(height)
         assert stored is not None
         await liars[0].reach(height)
-        fetching = one.driver.inbox.fetching
+        fetching = one.driver.inbox.body_fetcher
         async with asyncio.timeout(DEADLINE_S):
-            block = await fetching.whole(height, stored.digest, first=liars[0].address)
+            block = await fetching.fetch_full_block(
+                height, stored.digest, first=liars[0].address
+            )
         assert block.transactions == (transfer(0, 0),)
         assert liars[0].address in {peer for peer, _ in one.mesh.reports}
 
@@ -190,14 +199,14 @@ class Slow(PyEvmExecutor):
 
     given_ms: tuple[int, ...] = ()
 
-    def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
+    def execute(self, block: bytes, time_ms: int | None = None) -> ExecutionResult:
         if time_ms is not None:
             self.given_ms += (time_ms,)
             raise ExecutionTimeout("too slow")
         return super().execute(block)
 
 
-async def test_it_prepares_nothing_and_follows_what_a_quorum_commits(
+async def test_validator_with_slow_executor_follows_without_voting_for_others(
     tmp_path: Path,
 ) -> None:
     cluster = Cluster(tmp_path, 4, settings=PATIENT)
@@ -240,7 +249,7 @@ class Busy(PyEvmExecutor):
         super().commit(digest)
 
 
-async def test_a_busy_machine_has_longer_to_build(tmp_path: Path) -> None:
+async def test_build_time_limit_grows_on_a_slow_machine(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 1)
     cluster.nodes[0].executor_of = Busy
     async with cluster:
@@ -265,7 +274,7 @@ async def test_a_busy_machine_has_longer_to_build(tmp_path: Path) -> None:
         (0, [(100, 0)] * 20, 1_000),
     ],
 )
-def test_a_block_is_above_its_target_for_those_who_could_pay_for_that(
+def test_block_exceeds_gas_target_only_if_senders_can_pay_higher_fee(
     base_fee: int, offers: list[tuple[int, int]], most: int
 ) -> None:
     """Each offer is a (gas, maximum fee) pair."""
@@ -273,7 +282,9 @@ def test_a_block_is_above_its_target_for_those_who_could_pay_for_that(
     assert affordable_gas(waiting, base_fee, 1_000) == most
 
 
-async def test_a_crowd_does_not_raise_the_fee_above_its_offer(tmp_path: Path) -> None:
+async def test_transaction_burst_does_not_raise_base_fee_above_its_max_fee(
+    tmp_path: Path,
+) -> None:
     """No block is empty during the burst, which lowering the fee would require."""
     small = replace(FAST, gas_limit=1_000_000)
     in_a_block = small.gas_limit // 21_000

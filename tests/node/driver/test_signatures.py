@@ -19,16 +19,16 @@ from chandlery.node.consensus.messages import (
     RoundChangeDraft,
 )
 from chandlery.node.driver.context import (
-    Context,
+    DriverContext,
     DriverPorts,
     DriverSettings,
     DriverTasks,
 )
 from chandlery.node.driver.heads import FinalBlock
-from chandlery.node.driver.ports import Lanes, PeerInfo, WireMessage
+from chandlery.node.driver.ports import PeerInfo, WireMessage, WorkerThreads
 from chandlery.node.driver.signatures import (
     ObservedSignatures,
-    OwnSignatures,
+    OwnSignatureChecker,
 )
 from chandlery.node.gossip.messages import (
     MAX_OBSERVED_SIGNATURES,
@@ -39,7 +39,7 @@ from chandlery.node.gossip.messages import (
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_HASH, Address
 from chandlery.node.storage.memory import MemoryBlockStore, MemorySafetyLog
-from chandlery.node.storage.safety_log import Binding
+from chandlery.node.storage.safety_log import SafetyLogBinding
 from chandlery.node.storage.system import SystemClock
 from chandlery.node.txpool.pool import TxPool
 from tests.node.driver.cluster import CHAIN_ID, genesis_of, inline, key_of
@@ -51,7 +51,7 @@ DIGEST = keccak256(b"block")
 
 
 def held(observed: ObservedSignatures) -> list[bytes]:
-    return list(observed.answer(GetSignatures(1, KEY.address)).messages)
+    return list(observed.response_for(GetSignatures(1, KEY.address)).messages)
 
 
 def prepare(height: int, round_: int) -> Message:
@@ -59,38 +59,38 @@ def prepare(height: int, round_: int) -> Message:
     return codec.sign_draft(PrepareDraft(payload), DOMAIN, KEY)
 
 
-def test_the_messages_of_the_newest_height_are_answered_in_order() -> None:
+def test_observed_signatures_of_newest_height_are_returned_in_order() -> None:
     observed = ObservedSignatures()
     commit = codec.sign_draft(CommitDraft(Commit(5, 0, DIGEST)), DOMAIN, KEY)
     change = codec.sign_draft(RoundChangeDraft(RoundChange(5, 1)), DOMAIN, KEY)
     for message in (prepare(4, 9), change, prepare(5, 0), commit, prepare(3, 0)):
-        observed.note(message)
+        observed.record_message(message)
     wanted = [codec.encode_message(m) for m in (prepare(5, 0), commit, change)]
     assert held(observed) == wanted
 
 
-def test_endless_rounds_keep_only_the_newest() -> None:
+def test_observed_signatures_keep_only_the_newest_rounds() -> None:
     observed = ObservedSignatures()
     for round_ in range(40):
-        observed.note(prepare(7, round_))
+        observed.record_message(prepare(7, round_))
     rounds = range(40 - MAX_OBSERVED_SIGNATURES, 40)
     assert held(observed) == [codec.encode_message(prepare(7, r)) for r in rounds]
 
 
-def test_a_proposal_is_held_without_its_transactions_and_still_decodes() -> None:
+def test_observed_proposal_is_stored_without_transaction_hashes() -> None:
     header = finals(1)[0].header
     payload = Proposal(1, 0, header.digest)
     block = BlockReference(header, (DIGEST,) * 5_000)
     message = codec.sign_draft(ProposalDraft(payload, block), DOMAIN, KEY)
     observed = ObservedSignatures()
-    observed.note(message)
+    observed.record_message(message)
     [raw] = held(observed)
     assert len(raw) < 1_000
     decoded = codec.decode_message(raw, DOMAIN, Secp256k1Verifier())
     assert decoded.signed == message.signed
 
 
-def test_nothing_is_held_of_a_validator_that_was_never_heard() -> None:
+def test_unseen_validator_has_no_observed_signatures() -> None:
     assert held(ObservedSignatures()) == []
 
 
@@ -106,24 +106,24 @@ class Asking:
         unused: Any = None
         ports = DriverPorts(
             SystemClock(),
-            Lanes(inline, inline, inline, inline),  # type: ignore[arg-type]
+            WorkerThreads(inline, inline, inline, inline),  # type: ignore[arg-type]
             MemoryBlockStore(),
-            MemorySafetyLog(Binding(bytes(16), KEY.address, genesis.digest)),
+            MemorySafetyLog(SafetyLogBinding(bytes(16), KEY.address, genesis.digest)),
             unused,
             self,  # type: ignore[arg-type]
             KEY,
             Secp256k1Verifier(),
         )
-        self.context = Context(
+        self.context = DriverContext(
             genesis=genesis,
             ports=ports,
             settings=DriverSettings(),
             pool=TxPool(),
             tasks=DriverTasks(unused),
-            post=unused,
-            head=FinalBlock.of_genesis(genesis),
+            post_event=unused,
+            head=FinalBlock.from_genesis(genesis),
         )
-        self.own = OwnSignatures(self.context, self._on_enough)
+        self.own = OwnSignatureChecker(self.context, self._on_enough)
 
     def _on_enough(self) -> None:
         self.begun_after.append(self.answers)
@@ -147,7 +147,7 @@ class Asking:
 
 
 @pytest.mark.parametrize(("validators", "needed"), [(2, 1), (4, 2), (5, 3), (7, 4)])
-async def test_as_many_must_answer_as_make_a_quorum_with_the_asker(
+async def test_safety_log_check_needs_responses_from_a_quorum(
     validators: int, needed: int
 ) -> None:
     """With one response fewer, all members of an earlier quorum could be silent."""
@@ -161,7 +161,7 @@ async def test_as_many_must_answer_as_make_a_quorum_with_the_asker(
     await asking.context.tasks.close()
 
 
-async def test_neither_strangers_nor_second_answers_count() -> None:
+async def test_safety_log_check_ignores_non_validators_and_duplicate_replies() -> None:
     asking = Asking(4)
     asking.own.start()
     stranger = key_of(9).address
@@ -174,7 +174,7 @@ async def test_neither_strangers_nor_second_answers_count() -> None:
     await asking.context.tasks.close()
 
 
-async def test_a_peer_that_is_ahead_does_not_count_but_cannot_block_the_start() -> None:
+async def test_safety_log_check_ignores_reply_from_peer_at_higher_height() -> None:
     asking = Asking(4)
     asking.own.start()
     ahead, level, last = asking.others
@@ -184,5 +184,5 @@ async def test_a_peer_that_is_ahead_does_not_count_but_cannot_block_the_start() 
     await asking.context.tasks.close()
 
 
-async def test_a_single_validator_has_nobody_to_ask() -> None:
+async def test_single_validator_skips_the_safety_log_check() -> None:
     assert Asking(1).own.is_confirmed

@@ -36,7 +36,9 @@ def message_of(answer: Hash32 | TxError) -> str:
     return answer.message
 
 
-async def test_every_transaction_gets_its_own_answer_in_order(tmp_path: Path) -> None:
+async def test_submit_returns_one_result_per_transaction_in_order(
+    tmp_path: Path,
+) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         node = cluster.nodes[0]
         await node.include([transfer(0, 0)])
@@ -54,13 +56,15 @@ async def test_every_transaction_gets_its_own_answer_in_order(tmp_path: Path) ->
         assert message_of(answers[2]).startswith("nonce too low")
 
 
-async def test_what_arrives_meanwhile_is_recovered_in_one_call(tmp_path: Path) -> None:
+async def test_concurrent_submissions_share_signature_recovery_batches(
+    tmp_path: Path,
+) -> None:
     calls: list[int] = []
 
     class Counting(PyEvmExecutor):
-        def recover(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
+        def recover_senders(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
             calls.append(len(raws))
-            return super().recover(raws)
+            return super().recover_senders(raws)
 
     cluster = Cluster(tmp_path, 1)
     cluster.nodes[0].executor_of = Counting
@@ -73,7 +77,9 @@ async def test_what_arrives_meanwhile_is_recovered_in_one_call(tmp_path: Path) -
         assert len(calls) < 5
 
 
-async def test_what_a_block_meanwhile_used_up_leaves_no_gap(tmp_path: Path) -> None:
+async def test_block_committed_during_admission_leaves_no_nonce_gap(
+    tmp_path: Path,
+) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         node = cluster.nodes[0]
         [first] = await node.driver.submit([transfer(0, 0)])
@@ -85,7 +91,7 @@ async def test_what_a_block_meanwhile_used_up_leaves_no_gap(tmp_path: Path) -> N
             await node.reach(1)  # Block 1 includes the first transaction.
             return found
 
-        lanes = node.driver._context.ports.lanes
+        lanes = node.driver._context.ports.workers
         object.__setattr__(lanes, "admission", late)
         later = [
             transfer(0, nonce) for nonce in range(1, admission.INLINE_TRANSACTIONS + 2)
@@ -95,14 +101,14 @@ async def test_what_a_block_meanwhile_used_up_leaves_no_gap(tmp_path: Path) -> N
         assert node.pool.counts == (len(later), 0)
 
 
-async def test_a_transaction_that_breaks_the_decoder_is_refused_alone(
+async def test_decoder_exception_rejects_only_the_offending_transaction(
     tmp_path: Path,
 ) -> None:
     class Breaking(PyEvmExecutor):
-        def recover(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
+        def recover_senders(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
             if b"poison" in raws:
                 raise RuntimeError("a bug")
-            return super().recover(raws)
+            return super().recover_senders(raws)
 
     cluster = Cluster(tmp_path, 1)
     cluster.nodes[0].executor_of = Breaking
@@ -114,21 +120,25 @@ async def test_a_transaction_that_breaks_the_decoder_is_refused_alone(
         assert message_of(bad) == "decoding failed: RuntimeError('a bug')"
 
 
-async def test_a_peer_that_sends_what_no_pool_takes_is_reported(
+async def test_peer_sending_many_malformed_transactions_is_reported(
     tmp_path: Path,
 ) -> None:
     peer = Address(b"\x77" * 20)
     async with Cluster(tmp_path, 1) as cluster:
         node = cluster.nodes[0]
-        few = [bytes([n]) for n in range(admission.MAX_JUNK)]
-        many = [b"\xff" + bytes([n]) for n in range(admission.MAX_JUNK + 1)]
+        few = [bytes([n]) for n in range(admission.MAX_INVALID_PER_BATCH)]
+        many = [
+            b"\xff" + bytes([n]) for n in range(admission.MAX_INVALID_PER_BATCH + 1)
+        ]
         for junk in (few, many):
             node.driver.inbox.on_message(peer, TransactionBatch(tuple(junk)))
             await node.driver.submit([b""])  # Batches are processed in order.
         assert node.mesh.reports == [(peer, "it sent many malformed transactions")]
 
 
-async def test_the_network_hears_what_a_peer_sent_in_vain(tmp_path: Path) -> None:
+async def test_rejected_peer_transactions_are_counted_against_the_peer(
+    tmp_path: Path,
+) -> None:
     peer = Address(b"\x77" * 20)
     async with Cluster(tmp_path, 1) as cluster:
         node = cluster.nodes[0]
@@ -141,7 +151,7 @@ async def test_the_network_hears_what_a_peer_sent_in_vain(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("limit", [("MAX_WAITING", 3), ("MAX_WAITING_BYTES", 300)])
-async def test_beyond_the_limit_clients_are_told_that_the_node_is_busy(
+async def test_submissions_over_admission_limit_are_rejected_as_pool_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: tuple[str, int]
 ) -> None:
     monkeypatch.setattr(admission, *limit)
@@ -154,16 +164,16 @@ async def test_beyond_the_limit_clients_are_told_that_the_node_is_busy(
         assert "try again" in message_of(second[0])
 
 
-async def test_while_the_pool_is_full_few_are_looked_at_before_the_next_block(
+async def test_full_pool_limits_signature_checks_until_next_block(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admission, "MAX_CHECKED_WHEN_FULL", 2)
     calls: list[int] = []
 
     class Counting(PyEvmExecutor):
-        def recover(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
+        def recover_senders(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
             calls.append(len(raws))
-            return super().recover(raws)
+            return super().recover_senders(raws)
 
     cluster = Cluster(tmp_path, 1)
     cluster.nodes[0].executor_of = Counting
@@ -174,7 +184,7 @@ async def test_while_the_pool_is_full_few_are_looked_at_before_the_next_block(
         assert kind_of(first) is None
         object.__setattr__(driver.pool, "limits", PoolLimits(transactions=1))
         # These calls do not yield to the event loop, so no block is made between them.
-        is_overrun = driver._admission._is_overrun
+        is_overrun = driver._intake._is_overrun
         assert [is_overrun(1) for _ in range(3)] == [False, False, True]
         answers = await driver.submit([transfer(0, 6), transfer(1, 0)])
         assert list(map(kind_of, answers)) == [Refusal.POOL_FULL] * 2
@@ -183,11 +193,11 @@ async def test_while_the_pool_is_full_few_are_looked_at_before_the_next_block(
             == "txpool is full: 1 transactions are pending; try again"
         )
         assert calls == [1]
-        driver._admission._looked_at = (driver.head.header.number - 1, 99)
+        driver._intake._looked_at = (driver.head.header.number - 1, 99)
         assert not is_overrun(1)
 
 
-async def test_who_waits_when_the_node_stops_is_told(tmp_path: Path) -> None:
+async def test_pending_submissions_are_rejected_when_node_stops(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         node = cluster.nodes[0]
         release = asyncio.Event()
@@ -195,7 +205,7 @@ async def test_who_waits_when_the_node_stops_is_told(tmp_path: Path) -> None:
         async def stuck(_: object) -> None:
             await release.wait()
 
-        lanes = node.driver._context.ports.lanes
+        lanes = node.driver._context.ports.workers
         object.__setattr__(lanes, "admission", stuck)
         raws = [
             transfer(0, nonce) for nonce in range(admission.INLINE_TRANSACTIONS + 1)
@@ -211,10 +221,12 @@ async def test_who_waits_when_the_node_stops_is_told(tmp_path: Path) -> None:
         assert answers == [TxError(keccak256(raw), *stopping) for raw in raws]
 
 
-async def test_few_transactions_wake_no_other_thread(tmp_path: Path) -> None:
+async def test_small_submission_is_admitted_without_a_worker_thread(
+    tmp_path: Path,
+) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         node, woken = cluster.nodes[0], list[object]()
-        lanes = node.driver._context.ports.lanes
+        lanes = node.driver._context.ports.workers
         admit = lanes.admission
 
         async def counted(work: Callable[[], object]) -> object:
@@ -232,7 +244,9 @@ async def test_few_transactions_wake_no_other_thread(tmp_path: Path) -> None:
         assert len(woken) == 2 * journal + 1
 
 
-async def test_accepted_transactions_survive_a_restart_of_all(tmp_path: Path) -> None:
+async def test_accepted_transactions_survive_restart_of_all_nodes(
+    tmp_path: Path,
+) -> None:
     one, other = Cluster(tmp_path, 2).nodes
     one.keeps_pool = other.keeps_pool = True
     raws = [transfer(0, 0), transfer(0, 1), transfer(1, 0)]
@@ -258,7 +272,9 @@ async def test_accepted_transactions_survive_a_restart_of_all(tmp_path: Path) ->
     await one.kill()
 
 
-async def test_only_the_replacement_comes_back(tmp_path: Path) -> None:
+async def test_only_replacement_transaction_is_restored_after_restart(
+    tmp_path: Path,
+) -> None:
     node = Cluster(tmp_path, 2).nodes[0]
     node.keeps_pool = True
     await node.start()
@@ -273,7 +289,7 @@ async def test_only_the_replacement_comes_back(tmp_path: Path) -> None:
     await node.kill()
 
 
-async def test_senders_are_read_again_where_blocks_came_until_the_state_was_gone(
+async def test_admission_rereads_accounts_when_state_was_pruned_meanwhile(
     tmp_path: Path,
 ) -> None:
     gone: set[Hash32] = set()
@@ -298,7 +314,7 @@ async def test_senders_are_read_again_where_blocks_came_until_the_state_was_gone
                 gone.add(old.digest)
             return work()
 
-        object.__setattr__(node.driver._context.ports.lanes, "admission", overtaken)
+        object.__setattr__(node.driver._context.ports.workers, "admission", overtaken)
         raws = [
             transfer(0, nonce) for nonce in range(admission.INLINE_TRANSACTIONS + 1)
         ]

@@ -18,14 +18,14 @@ import pytest
 
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
-from chandlery.node.driver.commits import INDEX_BATCH_BLOCKS, WRITE_AFTER_S
-from chandlery.node.driver.context import Alarm, DriverPorts, DriverSettings
+from chandlery.node.driver.commits import INDEX_BATCH_BLOCKS, INDEX_FLUSH_DELAY_S
+from chandlery.node.driver.context import DriverPorts, DriverSettings, Timer
 from chandlery.node.driver.driver import Driver
-from chandlery.node.driver.fetching import ADMISSION_S
+from chandlery.node.driver.fetching import ADMISSION_WAIT_S
 from chandlery.node.driver.heads import BlockAndReceipts
-from chandlery.node.driver.ports import Lanes, WireMessage
+from chandlery.node.driver.ports import WireMessage, WorkerThreads
 from chandlery.node.driver.transactions import (
-    AFTER_COMMIT_MS,
+    MAX_ANNOUNCE_DELAY_MS,
     STATUS_MIN_INTERVAL_MS,
 )
 from chandlery.node.execution.pyevm import PyEvmExecutor
@@ -34,7 +34,7 @@ from chandlery.node.gossip.messages import GetTransactions, Status, TransactionB
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
 from chandlery.node.storage.memory import MemoryBlockStore, MemorySafetyLog
-from chandlery.node.storage.safety_log import Binding
+from chandlery.node.storage.safety_log import SafetyLogBinding
 from chandlery.node.txpool.pool import TxPool
 from tests.node.driver.cluster import (
     CHAIN_ID,
@@ -105,7 +105,7 @@ def runs(
     genesis = genesis_of(size, ConsensusConfig(build_time_ms=60_000))
     hub = Hub(SigningDomain(CHAIN_ID, genesis.digest))
     prepare(hub)
-    lanes = Lanes(inline, inline, inline, inline)  # type: ignore[arg-type]
+    lanes = WorkerThreads(inline, inline, inline, inline)  # type: ignore[arg-type]
 
     def driver_of(number: int) -> tuple[Driver, Mesh]:
         key, pool = key_of(number), TxPool()
@@ -114,7 +114,7 @@ def runs(
             LoopClock(loop),
             lanes,
             MemoryBlockStore(),
-            MemorySafetyLog(Binding(bytes(16), key.address, genesis.digest)),
+            MemorySafetyLog(SafetyLogBinding(bytes(16), key.address, genesis.digest)),
             PyEvmExecutor(path / f"state{number}", genesis),
             mesh,
             key,
@@ -130,7 +130,7 @@ def runs(
             await driver.start()
             tasks.append(loop.create_task(driver.run()))
             mesh.inbox = driver.inbox
-            hub.join(mesh)
+            hub.attach_host(mesh)
         drivers = [driver for driver, _ in pairs]
         await scenario(drivers)
         for driver in drivers:
@@ -190,7 +190,7 @@ async def ten_idle_minutes(drivers: list[Driver]) -> None:
     assert 100 < min(heights) <= max(heights) <= 120
 
 
-def test_the_same_run_gives_the_same_event_logs(tmp_path: Path) -> None:
+def test_identical_runs_produce_identical_event_logs(tmp_path: Path) -> None:
     first, _ = runs(tmp_path / "first", orders)
     second, _ = runs(tmp_path / "second", orders)
     assert all(len(log) > 50 for log in first.values())
@@ -204,7 +204,7 @@ def test_an_idle_network_makes_an_empty_block_every_period(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_few_orders_wait_for_nothing_and_many_for_company(tmp_path: Path) -> None:
+def test_transactions_are_batched_only_under_high_load(tmp_path: Path) -> None:
     waits, _ = waits_at(12, 24, tmp_path / "few")
     assert median(waits) <= 5
     waits, speed = waits_at(100, 400, tmp_path / "many")
@@ -212,7 +212,7 @@ def test_few_orders_wait_for_nothing_and_many_for_company(tmp_path: Path) -> Non
     assert speed <= 30
 
 
-def test_the_index_is_written_for_many_blocks_or_after_a_while(
+def test_index_is_flushed_after_block_count_or_time_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written: list[tuple[float, int]] = []
@@ -224,20 +224,20 @@ def test_the_index_is_written_for_many_blocks_or_after_a_while(
 
     async def scenario(drivers: list[Driver]) -> None:
         monkeypatch.setattr(drivers[0].store, "stage", staged.append)
-        monkeypatch.setattr(drivers[0].store, "staged_blocks", staged.__len__)
+        monkeypatch.setattr(drivers[0].store, "staged_block_count", staged.__len__)
         monkeypatch.setattr(drivers[0].store, "flush", flush)
         for nonce in range(INDEX_BATCH_BLOCKS + 1):
             await drivers[0].submit([transfer(0, nonce)])
             await asyncio.sleep(0.1)
-        await asyncio.sleep(WRITE_AFTER_S + 1)
+        await asyncio.sleep(INDEX_FLUSH_DELAY_S + 1)
 
     runs(tmp_path, scenario, size=1)
     (first_s, first), (second_s, second) = written
     assert first == INDEX_BATCH_BLOCKS > second
-    assert second_s - first_s == pytest.approx(0.1 + WRITE_AFTER_S, abs=0.01)
+    assert second_s - first_s == pytest.approx(0.1 + INDEX_FLUSH_DELAY_S, abs=0.01)
 
 
-def test_a_proposal_waits_for_transactions_that_are_being_admitted(
+def test_proposal_waits_for_admission_instead_of_fetching_transactions(
     tmp_path: Path,
 ) -> None:
     """Admission takes longer than one of the proposal's wait intervals."""
@@ -249,7 +249,7 @@ def test_a_proposal_waits_for_transactions_that_are_being_admitted(
         return False
 
     async def slowly(work: Callable[[], object]) -> object:
-        await asyncio.sleep(2.5 * ADMISSION_S)
+        await asyncio.sleep(2.5 * ADMISSION_WAIT_S)
         return work()
 
     async def scenario(drivers: list[Driver]) -> None:
@@ -257,7 +257,7 @@ def test_a_proposal_waits_for_transactions_that_are_being_admitted(
         head = drivers[3].head
         address = head.validators.proposer(head.header.coinbase, 0)
         [proposer] = [d for d in drivers if d._context.ports.signer.address == address]
-        object.__setattr__(proposer._context.ports.lanes, "admission", slowly)
+        object.__setattr__(proposer._context.ports.workers, "admission", slowly)
         sent.clear()
         await proposer.submit([transfer(1, nonce) for nonce in range(count)])
         await asyncio.sleep(0.3)
@@ -289,7 +289,7 @@ def test_the_status_is_queued_in_the_same_loop_iteration_as_a_vote(
 
     async def scenario(drivers: list[Driver]) -> None:
         for driver in drivers:
-            object.__setattr__(driver._context.ports.lanes, "disk", slow_disk)
+            object.__setattr__(driver._context.ports.workers, "disk", slow_disk)
         for nonce in range(20):
             await asyncio.sleep(0.06)
             await drivers[0].submit([transfer(0, nonce)])
@@ -302,7 +302,7 @@ def test_the_status_is_queued_in_the_same_loop_iteration_as_a_vote(
     runs(tmp_path, scenario)
 
 
-def test_validators_tell_of_blocks_a_few_times_a_second_and_of_the_last(
+def test_status_broadcasts_are_rate_limited_and_include_last_block(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: dict[bytes, list[tuple[float, int]]] = {}
@@ -318,7 +318,7 @@ def test_validators_tell_of_blocks_a_few_times_a_second_and_of_the_last(
         for nonce in range(20):
             await asyncio.sleep(0.06)
             await drivers[0].submit([transfer(0, nonce)])
-        await asyncio.sleep(AFTER_COMMIT_MS / 1000 + 0.01)
+        await asyncio.sleep(MAX_ANNOUNCE_DELAY_MS / 1000 + 0.01)
 
     monkeypatch.setattr(Mesh, "broadcast", noted)
     runs(tmp_path, scenario)
@@ -346,14 +346,14 @@ def test_validators_tell_of_blocks_a_few_times_a_second_and_of_the_last(
         ([100, 300, 200], [200]),
     ],
 )
-def test_an_alarm_rings_once_at_the_deadline_set_last(
+def test_timer_fires_once_at_most_recently_set_deadline(
     deadlines_ms: list[int | None], rung_ms: list[int]
 ) -> None:
     loop, rung = VirtualLoop(), []
     clock = LoopClock(loop)
 
     async def main() -> None:
-        alarm = Alarm(clock, lambda: rung.append(clock.monotonic_ms()))
+        alarm = Timer(clock, lambda: rung.append(clock.monotonic_ms()))
         for deadline_ms in deadlines_ms:
             alarm.set(deadline_ms)
         await asyncio.sleep(1)

@@ -8,10 +8,10 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from chandlery.common.ethereum import rlp
-from chandlery.node.chain.block import Block, Header, prev_randao_of
+from chandlery.node.chain.block import Block, Header, derive_prev_randao
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis, GenesisAccount
-from chandlery.node.chain.hardforks import ForkAt, Hardfork
-from chandlery.node.execution.dev import MARK_S, DevExecutor
+from chandlery.node.chain.hardforks import ForkActivation, Hardfork
+from chandlery.node.execution.dev import IMPERSONATION_S, DevExecutor
 from chandlery.node.execution.executor import (
     AccountOverride,
     BlockEnv,
@@ -49,7 +49,11 @@ NUMBERS = (0, 0, 1, 2, 10**18, 2**200)
 def marked(sender: Address, draft: Draft) -> bytes:
     """Return the transaction with a signature that impersonates `sender`."""
     signed = rlp.to_list(rlp.decode(draft.sign("alice")[1:]))
-    words: list[rlp.Item] = [b"", sender.lstrip(b"\0"), rlp.from_int(MARK_S)]
+    words: list[rlp.RlpItem] = [
+        b"",
+        sender.lstrip(b"\0"),
+        rlp.from_int(IMPERSONATION_S),
+    ]
     fields: Any = [*signed[:-3], *words]
     return bytes((draft.type,)) + rlp.encode(fields)
 
@@ -75,7 +79,7 @@ class DevPair:
     ) -> None:
         # Before Prague, no account's code could have the last sample's prefix.
         self.codes = CODES if fork >= Hardfork.PRAGUE else CODES[:-1]
-        schedule = (ForkAt(0, fork.label),)
+        schedule = (ForkActivation(0, fork.label),)
         genesis = genesis_for(consensus=ConsensusConfig(fork_schedule=schedule))
         contract = GenesisAccount(nonce=1, code=CODES[3], storage={0: 7, 4: 9})
         self.genesis = replace(genesis, alloc={**genesis.alloc, CONTRACTS[0]: contract})
@@ -123,7 +127,7 @@ class DevPair:
         """Build, execute and trace a block, and randomly commit or discard it."""
         parent, env = self.headers[-1], self.env()
         raws = [self.transaction() for _ in range(self.random.randint(0, 4))]
-        self.same(lambda e: [_plain(found) for found in e.recover(raws)])
+        self.same(lambda e: [_plain(found) for found in e.recover_senders(raws)])
         built = self.same(lambda e: _told(e.build(parent, env, raws, LIMITS)))
         self.refusals += len(built.refused)
         for executor in self.executors:
@@ -178,7 +182,7 @@ class DevPair:
             gas_limit=self.random.choice((30_000_000, 1_000_000, 99_000)),
             base_fee_per_gas=self.random.choice((0, 1, 10**9, 10**11)),
             prev_randao=self.random.choice(
-                (prev_randao_of(parent.digest, number), Hash32(b"\xab" * 32))
+                (derive_prev_randao(parent.digest, number), Hash32(b"\xab" * 32))
             ),
         )
 

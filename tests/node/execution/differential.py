@@ -12,13 +12,13 @@ from chandlery.node.execution.executor import (
     BuildLimits,
     BuiltBlock,
     Call,
-    Executed,
+    ExecutionResult,
     Executor,
     TracerConfig,
     TxError,
 )
 from chandlery.node.primitives.types import Address
-from chandlery.node.rpc.methods.tracing import prestate_of
+from chandlery.node.rpc.methods.tracing import prestate_trace
 from tests.node.execution.local_chain import LocalChain, genesis_for
 from tests.node.execution.programs import CONTRACTS, PEOPLE, UNUSED, WORDS, Planned
 from tests.node.execution.signing import Draft, address_of
@@ -51,7 +51,7 @@ class Pair:
         self.second = second
         self.chain = LocalChain(first, genesis)
 
-    def block(self, plans: Sequence[Planned]) -> Executed:
+    def block(self, plans: Sequence[Planned]) -> ExecutionResult:
         """Build a block on both executors, commit it and compare the results."""
         return self.commit(self.build(plans))
 
@@ -68,7 +68,7 @@ class Pair:
         self.second.discard(theirs.executed.digest)
         return ours
 
-    def commit(self, ours: BuiltBlock) -> Executed:
+    def commit(self, ours: BuiltBlock) -> ExecutionResult:
         """Execute the first executor's block on the second, commit it and compare."""
         chain = self.chain
         assert self.second.execute(ours.block) == ours.executed
@@ -93,7 +93,10 @@ class Pair:
         return raws
 
     def _compare_recovered(self, raws: Sequence[bytes]) -> None:
-        ours, theirs = self.first.recover(raws), self.second.recover(raws)
+        ours, theirs = (
+            self.first.recover_senders(raws),
+            self.second.recover_senders(raws),
+        )
         assert [_answer(a) for a in ours] == [_answer(a) for a in theirs]
 
     def _compare_views(self, created: Sequence[bytes]) -> None:
@@ -124,7 +127,7 @@ class Pair:
         for ours, theirs in zip(*answers, strict=True):
             assert ours["gas"] == theirs["gas"]
             for option in ("diffMode", "includeEmpty", "disableCode"):
-                found = [prestate_of(a, {option: True}) for a in (ours, theirs)]
+                found = [prestate_trace(a, {option: True}) for a in (ours, theirs)]
                 assert found[0] == found[1]
 
     def calls(self, data: bytes) -> None:

@@ -8,14 +8,14 @@ from chandlery.node.chain.block import (
     Header,
     Receipt,
     decode_receipt,
-    prev_randao_of,
+    derive_prev_randao,
 )
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis, make_genesis
 from chandlery.node.execution.executor import (
     BlockEnv,
     BuildLimits,
     BuiltBlock,
-    Executed,
+    ExecutionResult,
     Executor,
     StateView,
 )
@@ -64,27 +64,27 @@ class LocalChain:
             base_fee_per_gas=self.genesis.consensus.header_rules.base_fee_after(
                 self.header
             ),
-            prev_randao=prev_randao_of(self.header.digest, number),
+            prev_randao=derive_prev_randao(self.header.digest, number),
         )
 
     def build(self, raws: Sequence[bytes], limits: BuildLimits = LIMITS) -> BuiltBlock:
         """Build a block on the head without committing it."""
         return self.executor.build(self.header, self.env(), raws, limits)
 
-    def commit(self, built: BuiltBlock) -> Executed:
+    def commit(self, built: BuiltBlock) -> ExecutionResult:
         """Commit the block as the new head."""
         self.executor.commit(built.executed.digest)
         self.header = Block.decode(built.block).header
         self.blocks.append(built.block)
         return built.executed
 
-    def add(self, *raws: bytes) -> Executed:
+    def add(self, *raws: bytes) -> ExecutionResult:
         """Commit a block, asserting that it includes all the transactions."""
         built = self.build(raws)
         assert len(built.included) == len(raws), built.refused
         return self.commit(built)
 
-    def send(self, word: str, draft: Draft) -> tuple[Executed, Receipt]:
+    def send(self, word: str, draft: Draft) -> tuple[ExecutionResult, Receipt]:
         """Commit a block with one transaction from the account, filling in
         its nonce.
         """

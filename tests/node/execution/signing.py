@@ -52,12 +52,12 @@ class Draft:
         tail = [number(v), *(word.lstrip(b"\0") for word in _halves(signature))]
         return kind + rlp.encode([*fields, *tail])
 
-    def _fields(self) -> list[rlp.Item]:
+    def _fields(self) -> list[rlp.RlpItem]:
         head = [] if self.type == LEGACY else [number(self.chain_id)]
         fees = [number(self.max_fee)]
         if self.type in (DYNAMIC_FEE, SET_CODE):
             fees = [number(self.priority_fee), *fees]
-        fields: list[rlp.Item] = [
+        fields: list[rlp.RlpItem] = [
             *head,
             number(self.nonce),
             *fees,

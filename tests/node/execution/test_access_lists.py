@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.node.execution.executor import Call
-from chandlery.node.execution.select import choose, open_executor
+from chandlery.node.execution.select import choose_executor, open_executor
 from tests.common.wording import mentions
 from tests.node.execution.assembler import code
 from tests.node.execution.differential import genesis_with
@@ -34,7 +34,7 @@ GROWING = code(
 @pytest.fixture(params=("native", "pyevm"))
 def kind(request):
     pytest.importorskip({"native": "chandlery_native", "pyevm": "eth"}[request.param])
-    return choose(request.param)
+    return choose_executor(request.param)
 
 
 def listed(kind: str, folder: Path, runtime: bytes, **more):
@@ -50,37 +50,37 @@ def listed(kind: str, folder: Path, runtime: bytes, **more):
         chain.executor.close()
 
 
-def test_it_names_what_instructions_name(kind, tmp_path):
+def test_access_list_contains_accessed_accounts_and_slots(kind, tmp_path):
     result, found = listed(kind, tmp_path, LOOK)
     assert result.error == ""
     assert found == ((UNUSED, ()), (CONTRACTS[0], (1,)))
 
 
-def test_one_operand_names_a_slot_and_four_name_no_account(kind, tmp_path):
+def test_stack_underflow_lists_the_slot_but_not_the_call_target(kind, tmp_path):
     result, found = listed(kind, tmp_path / "one", ONE_OPERAND)
     assert (result.error, found) == ("stack underflow", ((CONTRACTS[0], (7,)),))
     result, found = listed(kind, tmp_path / "four", FOUR_OPERANDS)
     assert (result.error, found) == ("stack underflow", ())
 
 
-def test_a_call_that_fails_names_as_well(kind, tmp_path):
+def test_failing_call_still_returns_its_access_list(kind, tmp_path):
     result, found = listed(kind, tmp_path, FAILING)
     assert (result.error, found) == ("invalid opcode", ((UNUSED, ()),))
 
 
-def test_the_list_grows_from_run_to_run_and_forgets_nothing(kind, tmp_path):
+def test_access_list_accumulates_entries_across_iterations(kind, tmp_path):
     result, found = listed(kind, tmp_path, BY_WARMTH)
     assert result.error == ""
     assert found == ((CONTRACTS[0], (0, 7, 8)),)
 
 
-def test_a_list_without_an_end_is_refused(kind, tmp_path):
+def test_access_list_that_never_converges_returns_an_error(kind, tmp_path):
     result, found = listed(kind, tmp_path, GROWING)
     assert mentions(result.error, "access list", "32 runs")
     assert found == ((CONTRACTS[0], tuple(range(32))),)
 
 
-def test_it_begins_with_the_list_that_is_given(kind, tmp_path):
+def test_result_includes_the_access_list_of_the_request(kind, tmp_path):
     given = ((BOB, ()), (CONTRACTS[0], (3,)), (ALICE, ()), (ALICE, (4,)))
     _, found = listed(kind, tmp_path, LOOK, access_list=given)
     assert found == tuple(
@@ -88,13 +88,13 @@ def test_it_begins_with_the_list_that_is_given(kind, tmp_path):
     )
 
 
-def test_gas_that_does_not_pay_for_the_list_is_told_with_the_list(kind, tmp_path):
+def test_insufficient_gas_error_still_returns_the_access_list(kind, tmp_path):
     result, found = listed(kind, tmp_path, LOOK, gas=21_000 + 4_800)
     assert result.error == "intrinsic gas too low: have 25800, want 27700"
     assert found == ((UNUSED, ()), (CONTRACTS[0], (1,)))
 
 
-def test_what_is_warm_anyway_is_left_out(kind, tmp_path):
+def test_access_list_omits_addresses_that_are_already_warm(kind, tmp_path):
     precompile = bytes(19) + b"\x11"
     names = ("CALLER", "COINBASE", "ADDRESS", precompile, address_of("dave"), BOB)
     runtime = code(*(item for at in names for item in (at, "BALANCE")))

@@ -12,7 +12,12 @@ import pytest
 
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.genesis import Genesis, GenesisAccount
-from chandlery.node.execution.chunks import ANCESTORS, START, Chunk, ChunkInvalid
+from chandlery.node.execution.chunks import (
+    ANCESTOR_HASH_COUNT,
+    START_CURSOR,
+    Chunk,
+    ChunkInvalid,
+)
 from chandlery.node.execution.executor import (
     AccountOverride,
     BlockEnv,
@@ -92,7 +97,7 @@ def assert_same_history(chain: LocalChain, executor, folder: Path) -> None:
 
 @native
 @pytest.mark.parametrize("is_restarted", [False, True])
-def test_every_old_state_equals_that_of_the_reference(tmp_path, genesis, is_restarted):
+def test_archived_states_match_the_reference_executor(tmp_path, genesis, is_restarted):
     executor = open_executor("native", tmp_path, genesis, "", SHORT_WINDOW)
     chain = LocalChain(executor, genesis)
     grow(chain, 24)
@@ -106,7 +111,7 @@ def test_every_old_state_equals_that_of_the_reference(tmp_path, genesis, is_rest
 
 @native
 @pytest.mark.parametrize("is_restarted", [False, True])
-def test_only_a_proof_needs_the_trie_of_a_distant_state(
+def test_old_state_is_readable_without_rebuilding_its_trie(
     tmp_path, genesis, monkeypatch, is_restarted
 ):
     executor = open_executor("native", tmp_path, genesis, "", SHORT_WINDOW)
@@ -117,12 +122,12 @@ def test_only_a_proof_needs_the_trie_of_a_distant_state(
     if is_restarted:
         executor.close()
         executor = open_executor("native", tmp_path, genesis, "", SHORT_WINDOW)
-    monkeypatch.setattr("chandlery.node.execution.native.NEARBY_CHANGES", 1)
+    monkeypatch.setattr("chandlery.node.execution.native.MAX_UNDONE_CHANGES", 1)
     monkeypatch.setattr(executor, "_rewound", lambda _: pytest.fail("rewound"))
     with closing(executor):
         views = [executor.view(header.digest) for header in headers(chain)[:-1]]
         assert [[v.storage_root(at) for at in accounts] for v in views] == roots
-        scratch = views[1].scratch(BlockEnv.of(headers(chain)[1]))
+        scratch = views[1].scratch(BlockEnv.from_header(headers(chain)[1]))
         assert (scratch.nonce(ALICE), scratch.root()) == (1, bytes(32))
 
 
@@ -142,7 +147,7 @@ def test_blocks_stored_without_the_index_are_indexed_at_the_next_start(
 
 
 @native
-def test_states_that_were_dropped_stay_unknown_in_a_later_archive(tmp_path, genesis):
+def test_pruned_states_stay_unavailable_after_enabling_archive_mode(tmp_path, genesis):
     plain = StateSettings(archive=False, window_blocks=3)
     chain = LocalChain(open_executor("native", tmp_path, genesis, "", plain), genesis)
     with closing(chain.executor):
@@ -155,12 +160,12 @@ def test_states_that_were_dropped_stay_unknown_in_a_later_archive(tmp_path, gene
 
 def hash_256_back(executor, header: Header) -> bytes:
     view = executor.view(header.digest)
-    return view.call(Call(ALICE, HASHES), BlockEnv.of(header), {}).output
+    return view.call(Call(ALICE, HASHES), BlockEnv.from_header(header), {}).output
 
 
 @pytest.mark.parametrize("archive", [True, False])
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_call_sees_the_hash_of_the_block_256_back(tmp_path, genesis, kind, archive):
+def test_blockhash_returns_hash_of_block_256_back(tmp_path, genesis, kind, archive):
     settings = StateSettings(archive=archive, window_blocks=4)
     chain = LocalChain(open_executor(kind, tmp_path, genesis, "", settings), genesis)
     with closing(chain.executor):
@@ -174,7 +179,7 @@ def test_a_call_sees_the_hash_of_the_block_256_back(tmp_path, genesis, kind, arc
 
 
 def chunks_of(view, leaves: int) -> Iterator[Chunk]:
-    cursor = START
+    cursor = START_CURSOR
     while cursor is not None:
         yield (chunk := view.export(cursor, leaves))
         cursor = chunk.next
@@ -189,7 +194,9 @@ def test_an_imported_state_continues_the_chain(tmp_path, genesis, source, target
         with closing(open_importer(target, tmp_path / "b", genesis)) as importer:
             for chunk in chunks_of(chain.view(), 97):
                 importer.add(chunk.accounts, chunk.codes)
-            digests = [header.digest for header in reversed(known)][:ANCESTORS]
+            digests = [header.digest for header in reversed(known)][
+                :ANCESTOR_HASH_COUNT
+            ]
             assert importer.finish(chain.header, digests) == chain.header.state_root
         first = values(chain.view())
         grow(chain, 12)
@@ -215,7 +222,7 @@ def test_both_executors_export_the_same_chunks(tmp_path, genesis, leaves):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_chunk_that_is_cut_or_lacks_code_is_refused(tmp_path, genesis, kind):
+def test_import_rejects_truncated_chunk_or_missing_code(tmp_path, genesis, kind):
     with closing(open_executor(kind, tmp_path / "a", genesis)) as executor:
         [chunk] = chunks_of(executor.view(genesis.digest), 10_000)
     with closing(open_importer(kind, tmp_path / "b", genesis)) as importer:

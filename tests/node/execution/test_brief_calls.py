@@ -35,26 +35,28 @@ def state_with(*runtimes: bytes) -> Iterator[tuple]:
 def outputs(*runtimes: bytes, call: Call = BRIEF) -> tuple[bytes | None, bytes | None]:
     """Return the fast path's output, and the full call's output if it succeeds."""
     with state_with(*runtimes) as (view, header):
-        whole = view.call(replace(call, gas=50_000_000), BlockEnv.of(header), {})
-        return view.output_at_once(call, header), None if whole.error else whole.output
+        whole = view.call(
+            replace(call, gas=50_000_000), BlockEnv.from_header(header), {}
+        )
+        return view.try_inline_call(call, header), None if whole.error else whole.output
 
 
 @pytest.mark.parametrize("read", [(1, "SLOAD"), ("TIMESTAMP",), ("CALLER", "BALANCE")])
-def test_a_read_comes_at_once(read: tuple) -> None:
+def test_fast_path_returns_same_result_for_simple_reads(read: tuple) -> None:
     at_once, whole = outputs(code(*read) + TOLD)
     assert at_once == whole
     assert any(at_once)
 
 
 @pytest.mark.parametrize("runtime", [BURN + code(1), code("GAS")], ids=["long", "gas"])
-def test_what_needs_more_gas_or_looks_at_it_is_left(runtime: bytes) -> None:
+def test_fast_path_declines_gas_heavy_or_gas_dependent_code(runtime: bytes) -> None:
     at_once, whole = outputs(runtime + TOLD)
     assert at_once is None
     assert whole
 
 
 @pytest.mark.parametrize("kind", CALLS)
-def test_a_call_of_another_contract_is_left(kind: str) -> None:
+def test_fast_path_declines_calls_to_other_contracts(kind: str) -> None:
     """On the fast path the callee would run out of gas, and the caller would report
     that.
     """
@@ -63,14 +65,14 @@ def test_a_call_of_another_contract_is_left(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["CREATE", "CREATE2"])
-def test_a_creation_is_left(kind: str) -> None:
+def test_fast_path_declines_contract_creation(kind: str) -> None:
     creates = code(BURN, 0, "MSTORE", 0, len(BURN), 32 - len(BURN), 0, kind)
     at_once, whole = outputs(creates + TOLD)
     assert at_once is None
     assert any(whole)
 
 
-def test_what_fails_is_left() -> None:
+def test_fast_path_declines_reverting_calls() -> None:
     assert outputs(code(32, 0, "REVERT")) == (None, None)
 
 
@@ -83,7 +85,7 @@ def test_what_fails_is_left() -> None:
     ],
     ids=["precompile", "creation", "paid"],
 )
-def test_only_a_free_call_of_code_is_tried(call: Call) -> None:
+def test_fast_path_declines_precompiles_creations_and_priced_calls(call: Call) -> None:
     at_once, whole = outputs(code("CALLER", "BALANCE") + TOLD, call=call)
     assert at_once is None
     assert whole is not None
@@ -91,6 +93,8 @@ def test_only_a_free_call_of_code_is_tried(call: Call) -> None:
 
 @given(programs(), programs())
 @pytest.mark.slow
-def test_any_program_returns_the_same_or_is_left(first: bytes, second: bytes) -> None:
+def test_fast_path_matches_full_call_or_declines_for_any_program(
+    first: bytes, second: bytes
+) -> None:
     at_once, whole = outputs(first, second)
     assert at_once in (None, whole)

@@ -8,7 +8,11 @@ import pytest
 
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
 from chandlery.node.chain.genesis import Genesis
-from chandlery.node.chain.validators import RECORD_SLOT, Continuation, ValidatorSet
+from chandlery.node.chain.validators import (
+    CONTINUATION_SLOT,
+    Continuation,
+    ValidatorSet,
+)
 from chandlery.node.execution.executor import Executor
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from tests.node.execution.local_chain import LocalChain, genesis_for
@@ -34,7 +38,7 @@ def continued(opened: Open, folder: Path) -> tuple[bytes, bytes]:
     chain.add(Draft(to=address_of("bob"), value=7).sign("alice"))
     first.close()
     members = sorted(map(address_of, MEMBERS))
-    left = ValidatorSet.of(members[:2])
+    left = ValidatorSet.from_addresses(members[:2])
     head = chain.header
     record = Continuation(genesis.digest, 1, head.digest, left, tuple(members[2:]))
     genesis = replace(genesis, continued=(record,))
@@ -47,7 +51,7 @@ def continued(opened: Open, folder: Path) -> tuple[bytes, bytes]:
     assert executed.validators == left.addresses
     assert chain.header.extra_data == left.digest
     view = executor.view(chain.header.digest)
-    found = view.slot(VALIDATOR_CONTRACT, RECORD_SLOT)
+    found = view.slot(VALIDATOR_CONTRACT, CONTINUATION_SLOT)
     assert found == int.from_bytes(record.digest, "big"), "everybody sees the record"
     before = executor.view(head.digest)
     assert before.slot(VALIDATOR_CONTRACT, 0) == 4, "the past stays as it was"
@@ -57,9 +61,9 @@ def continued(opened: Open, folder: Path) -> tuple[bytes, bytes]:
     return executed.state_root, chain.blocks[1]
 
 
-def test_the_reference_executor_goes_on_with_who_is_left(tmp_path: Path) -> None:
+def test_reference_executor_continues_with_surviving_validators(tmp_path: Path) -> None:
     continued(PyEvmExecutor, tmp_path)
 
 
-def test_the_native_executor_gives_the_same_block(tmp_path: Path) -> None:
+def test_both_executors_produce_the_same_continuation_block(tmp_path: Path) -> None:
     assert continued(native, tmp_path / "a") == continued(PyEvmExecutor, tmp_path / "b")

@@ -10,18 +10,18 @@ from tests.node.execution.local_chain import LocalChain, genesis_for
 from tests.node.execution.signing import Draft, address_of
 
 
-def test_a_block_costs_time_in_every_phase_that_it_passes(tmp_path):
+def test_cpu_time_is_reported_for_every_block_processing_phase(tmp_path):
     pytest.importorskip("chandlery_native", reason="the native executor is not there")
     genesis = genesis_for()
     chain = LocalChain(open_executor("native", tmp_path, genesis), genesis)
-    before = cpu_usage.cpu_s()
+    before = cpu_usage.native_cpu_seconds()
     chain.add(Draft(address_of("bob"), value=1, gas=21_000).sign("alice"))
-    after = cpu_usage.cpu_s()
+    after = cpu_usage.native_cpu_seconds()
     chain.executor.close()
     for phase in ("recover", "execute", "roots", "commit"):
         assert after[phase] > before[phase]
 
 
-def test_a_process_without_the_package_says_nothing(monkeypatch):
+def test_cpu_usage_is_empty_without_the_native_package(monkeypatch):
     monkeypatch.delitem(sys.modules, "chandlery_native", raising=False)
-    assert cpu_usage.cpu_s() == {}
+    assert cpu_usage.native_cpu_seconds() == {}

@@ -95,7 +95,7 @@ def written(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[bytes], Addr
     "kills", [4, pytest.param(60, marks=pytest.mark.long)], ids=["few", "many"]
 )
 @pytest.mark.slow
-def test_killed_at_any_instant_it_opens_at_a_committed_block(
+def test_state_reopens_at_a_committed_block_after_sigkill(
     tmp_path, written, kind, kills
 ):
     pytest.importorskip(MODULES[kind], reason=f"the executor {kind} is not installed")

@@ -10,7 +10,7 @@ import pytest
 
 from chandlery.node.chain.block import decode_receipt
 from chandlery.node.chain.genesis import GenesisAccount
-from chandlery.node.execution.select import choose, open_executor
+from chandlery.node.execution.select import choose_executor, open_executor
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
 from chandlery.node.rpc.formats import contract_address
@@ -38,7 +38,7 @@ def opened(request, tmp_path):
         genesis = genesis_for()
         genesis = replace(genesis, alloc={**genesis.alloc, **accounts})
         folder = tmp_path / str(len(chains))
-        kind = choose(request.param)
+        kind = choose_executor(request.param)
         chains.append(LocalChain(open_executor(kind, folder, genesis), genesis))
         return chains[-1]
 
@@ -51,7 +51,7 @@ def shell(balance: int = 5) -> GenesisAccount:
     return GenesisAccount(balance=balance, storage={7: 1})
 
 
-def test_a_creating_transaction_collides_and_burns_its_gas(opened):
+def test_creation_at_address_with_storage_fails_and_consumes_all_gas(opened):
     chain = opened({FIRST: shell()})
     executed, receipt = chain.send("alice", Draft(data=initcode(RUNTIME), gas=100_000))
     assert (receipt.succeeded, executed.gas_used) == (False, (100_000,))
@@ -61,7 +61,7 @@ def test_a_creating_transaction_collides_and_burns_its_gas(opened):
     assert view.nonce(ALICE) == 1
 
 
-def test_storage_counts_where_a_contract_creates(opened):
+def test_create2_fails_at_address_with_storage(opened):
     creator = GenesisAccount(balance=0, nonce=1, code=CREATE2)
     free, taken = (
         opened({CREATOR: creator}),
@@ -76,7 +76,7 @@ def test_storage_counts_where_a_contract_creates(opened):
     assert (taken.view().nonce(BY_CREATOR), taken.view().slot(BY_CREATOR, 7)) == (0, 1)
 
 
-def test_a_creation_that_cannot_pay_looks_at_no_address(opened):
+def test_create2_without_funds_fails_before_the_collision_check(opened):
     """The creator's nonce and gas stay unchanged."""
     creator = GenesisAccount(balance=0, nonce=1, code=code(0, 0, 0, 1, "CREATE2"))
     chain = opened({CREATOR: creator, BY_CREATOR: shell()})
@@ -85,7 +85,7 @@ def test_a_creation_that_cannot_pay_looks_at_no_address(opened):
     assert chain.view().nonce(CREATOR) == 1
 
 
-def test_what_an_earlier_transaction_cleared_away_is_free(opened):
+def test_address_cleared_by_earlier_transaction_can_be_created_at(opened):
     """A shell without a balance is removed when it is touched (EIP-161)."""
     chain = opened({SECOND: shell(balance=0)})
     touching = Draft(SECOND, nonce=0).sign("alice")
@@ -96,7 +96,7 @@ def test_what_an_earlier_transaction_cleared_away_is_free(opened):
     assert chain.view().slot(SECOND, 7) == 0
 
 
-def test_what_the_same_transaction_touched_is_still_there(opened):
+def test_address_touched_in_the_same_transaction_still_collides(opened):
     runtime = code(0, 0, 0, 0, 0, BY_CREATOR, "GAS", "CALL", "POP") + CREATE2
     creator = GenesisAccount(balance=0, nonce=1, code=runtime)
     chain = opened({CREATOR: creator, BY_CREATOR: shell(balance=0)})

@@ -40,7 +40,7 @@ def foreign(data: bytes) -> bytes:
 
 @pytest.mark.parametrize("damage", [torn, torn_between_pages, scribbled, foreign])
 @pytest.mark.parametrize("kind", [NATIVE, "pyevm"])
-def test_a_damaged_state_is_put_aside_and_begun_again(
+def test_damaged_state_is_moved_aside_and_recreated(
     kind: str, damage: object, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     open_executor(kind, tmp_path, GENESIS).close()
@@ -54,13 +54,13 @@ def test_a_damaged_state_is_put_aside_and_begun_again(
     assert "computed again from the blocks" in caplog.text
 
 
-def test_a_disk_that_fails_is_no_damage(
+def test_disk_io_error_is_not_treated_as_state_corruption(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object) -> None:
         raise ExecutorFailed(f"state store: I/O error: {os.strerror(5)}")
 
-    monkeypatch.setattr(select, "_open_as_it_is", fail)
+    monkeypatch.setattr(select, "_open_without_repair", fail)
     with pytest.raises(ExecutorFailed, match="Input/output"):
         open_executor("pyevm", tmp_path, GENESIS)
     assert not list(tmp_path.iterdir())

@@ -44,7 +44,7 @@ def chain(request):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.slow
-def test_the_same_operations_give_the_same_states_and_answers(seed):
+def test_executors_agree_on_random_dev_operations(seed):
     pair = DevPair([opener(kind) for kind in KINDS], seed)
     for _ in range(STEPS):
         pair.step()
@@ -54,13 +54,13 @@ def test_the_same_operations_give_the_same_states_and_answers(seed):
 
 
 @pytest.mark.parametrize("fork", [f for f in Hardfork if f != Hardfork.PRAGUE])
-def test_other_forks_are_the_same_on_both(fork):
+def test_executors_agree_on_random_dev_operations_in_other_hardforks(fork):
     pair = DevPair([opener(kind) for kind in KINDS], fork, fork)
     for _ in range(STEPS):
         pair.step()
 
 
-def test_a_thousand_states_further_back_is_still_a_state(chain):
+def test_rewind_works_across_more_than_a_thousand_edits(chain):
     executor = chain.executor
     first = executor.mark()
     dumps = {}
@@ -80,7 +80,7 @@ def test_a_thousand_states_further_back_is_still_a_state(chain):
 
 
 @pytest.mark.slow
-def test_old_blocks_are_read_behind_a_thousand_others(chain):
+def test_state_older_than_a_thousand_blocks_is_readable(chain):
     chain.executor.edit({AT: AccountOverride(balance=5)})
     old = chain.header.digest
     for _ in range(1_100):
@@ -91,7 +91,7 @@ def test_old_blocks_are_read_behind_a_thousand_others(chain):
     assert chain.view().balance(AT) == 6
 
 
-def test_going_back_takes_code_with_it_but_not_what_was_there_before(chain):
+def test_rewind_keeps_code_that_existed_before_the_mark(chain):
     executor = chain.executor
     executor.edit({AT: AccountOverride(code=CODES[1])})
     mark = executor.mark()
@@ -104,20 +104,20 @@ def test_going_back_takes_code_with_it_but_not_what_was_there_before(chain):
 
 
 @pytest.mark.parametrize("mark", [0, 99])
-def test_there_is_no_way_to_a_state_that_never_was(chain, mark):
+def test_rewind_to_an_unknown_mark_fails(chain, mark):
     with pytest.raises(ExecutorFailed, match="to go back to"):
         chain.executor.rewind(mark)
     chain.add()
 
 
-def test_an_edit_forgets_blocks_that_wait(chain):
+def test_state_edit_discards_uncommitted_blocks(chain):
     built = chain.build([])
     chain.executor.edit({AT: AccountOverride(balance=1)})
     with pytest.raises(UnknownState):
         chain.executor.commit(built.executed.digest)
 
 
-def test_a_view_stays_what_it_was_when_the_chain_goes_back(chain):
+def test_existing_view_is_unaffected_by_rewind(chain):
     mark = chain.executor.mark()
     chain.executor.edit({AT: AccountOverride(balance=7, state_diff={1: 2})})
     view = chain.view()
@@ -127,36 +127,36 @@ def test_a_view_stays_what_it_was_when_the_chain_goes_back(chain):
         assert (view.balance(AT), view.slot(AT, 1)) == (7, 2)
 
 
-def test_a_contract_sends_only_by_decree(chain):
+def test_contract_can_send_an_impersonated_transaction(chain):
     executor = chain.executor
     executor.edit({AT: AccountOverride(code=CODES[1], balance=10**18)})
     raw = marked(AT, Draft(to=address_of("bob"), value=3))
-    [info] = executor.recover([raw])
+    [info] = executor.recover_senders([raw])
     assert isinstance(info, TxInfo)
     assert info.sender == AT
     chain.add(raw)
     assert chain.view().nonce(AT) == 1
 
 
-def test_a_mark_at_another_place_is_a_bad_signature(chain):
+def test_partial_impersonation_marker_is_a_bad_signature(chain):
     raw = Draft(to=AT).sign("alice")
     forged = raw[:-32] + marked(AT, Draft(to=AT))[-32:]
-    [info] = chain.executor.recover([forged])
+    [info] = chain.executor.recover_senders([forged])
     assert info.kind == "bad_signature"
 
 
-def test_another_chain_id_refuses_what_was_for_the_first(chain):
+def test_changing_chain_id_rejects_transactions_signed_for_the_old_one(chain):
     raw = Draft(to=AT).sign("alice")
-    assert isinstance(chain.executor.recover([raw])[0], TxInfo)
+    assert isinstance(chain.executor.recover_senders([raw])[0], TxInfo)
     chain.executor.set_chain_id(5)
-    [info] = chain.executor.recover([raw])
+    [info] = chain.executor.recover_senders([raw])
     assert info.kind == "wrong_chain"
     chain.executor.edit({AT: AccountOverride(code=CODES[2])})
     chain.add(Draft(to=AT, chain_id=5).sign("alice"))
     assert chain.view().slot(AT, 1) == 5
 
 
-def test_the_blocks_environment_is_what_it_is_told(chain):
+def test_built_header_uses_the_given_block_environment(chain):
     env = BlockEnv(
         number=1,
         timestamp=chain.header.timestamp,

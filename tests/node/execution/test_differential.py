@@ -66,7 +66,7 @@ def compare(codes, plans, data: bytes) -> None:
 
 @given(CODES, blocks, st.binary(max_size=40))
 @FEW
-def test_both_executors_say_the_same(codes, plans, data):
+def test_executors_agree_on_random_blocks(codes, plans, data):
     compare(codes, plans, data)
 
 
@@ -74,16 +74,16 @@ def test_both_executors_say_the_same(codes, plans, data):
 @pytest.mark.timeout(3_600)
 @given(CODES, blocks, st.binary(max_size=40))
 @MANY
-def test_both_executors_say_the_same_of_many_blocks(codes, plans, data):
+def test_executors_agree_on_many_random_blocks(codes, plans, data):
     compare(codes, plans, data)
 
 
 @pytest.mark.parametrize("broken", BROKEN, ids=range(len(BROKEN)))
-def test_both_refuse_the_same_invalid_transactions(broken):
+def test_executors_reject_the_same_invalid_transactions(broken):
     compare([b""] * 4, [[SOUND, broken], [broken, SOUND]], b"")
 
 
-def test_one_without_room_is_refused_only_for_what_no_state_mends(tmp_path):
+def test_transaction_that_does_not_fit_gets_only_stateless_checks(tmp_path):
     """Transactions with too little balance or a used nonce stay pending, and are
     checked later against the state that they would run on.
     """
@@ -122,7 +122,7 @@ def _kinds(built: BuiltBlock) -> list[tuple[int, ErrorKind]]:
 
 @pytest.mark.parametrize("listed", [False, True], ids=["new", "empty in the genesis"])
 @pytest.mark.parametrize("holds", [True, False], ids=["it holds", "it does not"])
-def test_an_account_that_was_touched_and_left_empty_is_gone_for_the_next(
+def test_touched_empty_account_is_deleted_before_next_transaction(
     tmp_path, listed, holds
 ):
     """EIP-161 applies within a block, so authorizing such an account earns
@@ -145,7 +145,7 @@ def test_an_account_that_was_touched_and_left_empty_is_gone_for_the_next(
     second.close()
 
 
-def test_a_day_in_the_shop_is_the_same_on_both(tmp_path):
+def test_executors_agree_on_shop_contract_orders(tmp_path):
     """Deploy and stock the shop contract, then place orders, some of which fail."""
     genesis = genesis_for()
     both = open_executor("native", tmp_path, genesis, verify_with="pyevm")
@@ -176,7 +176,7 @@ def test_a_day_in_the_shop_is_the_same_on_both(tmp_path):
     both.close()
 
 
-def test_a_contract_that_nobody_could_pay_for_is_named_by_both():
+def test_executors_agree_on_creation_with_insufficient_balance():
     """The contract has 5 wei, creates contracts with 1 wei each, and calls itself."""
     create = "5f5f6001f0"
     create2 = "5a5f5f6001f5"  # The salt is the remaining gas.
@@ -187,13 +187,13 @@ def test_a_contract_that_nobody_could_pay_for_is_named_by_both():
         compare([b"", code, b"", b""], [[calling]], b"")
 
 
-def test_a_broken_delegation_in_a_genesis_is_code_like_any_other():
+def test_malformed_delegation_in_genesis_is_treated_as_plain_code():
     codes = [bytes.fromhex(code) for code in ("ef0100", "ef01", "ef0101" + "00" * 20)]
     calls = [Planned("alice", Draft(at, gas=90_000)) for at in CONTRACTS[:3]]
     compare([*codes, b""], [calls, [SOUND]], b"")
 
 
-def test_a_trace_reads_no_code_that_no_gas_pays_for():
+def test_tracing_create2_with_huge_memory_does_not_read_initcode():
     """The code calls CREATE2 with a terabyte of memory."""
     code = bytes.fromhex("5f" + "65010000000000" + "5f5ff500")
     calling = Planned("alice", Draft(CONTRACTS[1], gas=900_000))
@@ -201,7 +201,7 @@ def test_a_trace_reads_no_code_that_no_gas_pays_for():
 
 
 @pytest.mark.slow
-def test_every_opcode_has_the_same_name_in_a_trace():
+def test_opcode_names_in_traces_match_across_executors():
     """Each opcode, including those of later forks, is run as one-byte initcode."""
     plans = [
         Planned("alice", Draft(data=bytes([opcode]), gas=60_000))

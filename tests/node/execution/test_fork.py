@@ -9,9 +9,14 @@ import pytest
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.devchain.fork import FetchingExecutor
-from chandlery.node.devchain.fork_client import Failure, Question
-from chandlery.node.devchain.fork_origin import Origin, stand_in
-from chandlery.node.execution.dev import DevExecutor, Known, Missing, RemoteAccount
+from chandlery.node.devchain.fork_client import RpcFailure, RpcRequest
+from chandlery.node.devchain.fork_origin import Origin, header_from_json
+from chandlery.node.execution.dev import (
+    DevExecutor,
+    FetchedRemoteState,
+    MissingRemoteState,
+    RemoteAccount,
+)
 from chandlery.node.execution.executor import AccountOverride
 from chandlery.node.execution.select import open_dev_executor, open_forked_executor
 from tests.node.execution.dev_pair import (
@@ -33,10 +38,10 @@ class Neighbour(Origin):
     def __init__(self, kind: str, genesis: Genesis) -> None:
         self._executor = open_dev_executor(kind, genesis)
         self._view = self._executor.view(genesis.digest)
-        self.fetched: list[Missing] = []
+        self.fetched: list[MissingRemoteState] = []
         self.header = genesis.header
 
-    def fetch(self, missing: Missing) -> Known:
+    def fetch(self, missing: MissingRemoteState) -> FetchedRemoteState:
         self.fetched.append(missing)
         view = self._view
         accounts = {
@@ -44,14 +49,16 @@ class Neighbour(Origin):
             for at in missing.accounts
         }
         slots = {(at, slot): view.slot(at, slot) for at, slot in missing.slots}
-        return Known(accounts, slots)
+        return FetchedRemoteState(accounts, slots)
 
-    def ask(self, questions: Sequence[Question], block: int | None = None) -> list[Any]:
+    def request_cached(
+        self, questions: Sequence[RpcRequest], block: int | None = None
+    ) -> list[Any]:
         """Reject all requests, so that nothing is prefetched."""
-        return [Failure(-32601, "the method is not available") for _ in questions]
+        return [RpcFailure(-32601, "the method is not available") for _ in questions]
 
-    def remembered(self) -> Known:
-        return Known()
+    def cached_state(self) -> FetchedRemoteState:
+        return FetchedRemoteState()
 
     def close(self) -> None:
         self._executor.close()
@@ -66,7 +73,7 @@ class ForkPair(DevPair):
         super().__init__([lambda genesis: open_dev_executor(kind, genesis)], seed)
         first = self.genesis.header
         block = {"hash": "0x" + first.digest.hex(), "timestamp": hex(first.timestamp)}
-        inner = open_forked_executor(kind, self.genesis, stand_in(block))
+        inner = open_forked_executor(kind, self.genesis, header_from_json(block))
         self.origin = Neighbour(kind, self.genesis)
         self.executors.append(FetchingExecutor(inner, self.origin))
         self.chains = [[first], [first]]
@@ -134,7 +141,7 @@ def need(kind: str) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_fork_does_what_the_original_does(kind: str, seed: int) -> None:
+def test_forked_state_behaves_like_the_original_chain(kind: str, seed: int) -> None:
     need(kind)
     pair = ForkPair(kind, seed)
     for _ in range(STEPS):
@@ -147,7 +154,7 @@ def test_a_fork_does_what_the_original_does(kind: str, seed: int) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_who_is_gone_takes_the_storage_along(kind: str) -> None:
+def test_deleted_account_does_not_regain_upstream_storage(kind: str) -> None:
     need(kind)
     pair = ForkPair(kind, 0)
     at = CONTRACTS[0]
@@ -163,7 +170,7 @@ def test_who_is_gone_takes_the_storage_along(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.slow
-def test_a_thousand_states_further_back_the_origin_is_still_there(kind: str) -> None:
+def test_upstream_state_is_restored_after_rewinding_a_thousand_edits(kind: str) -> None:
     need(kind)
     pair = ForkPair(kind, 0)
     at, mark = CONTRACTS[0], pair.executors[1].mark()

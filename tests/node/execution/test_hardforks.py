@@ -18,7 +18,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from chandlery.node.chain.block import Block
-from chandlery.node.chain.changes import CHANGES_CONTRACT, Change
+from chandlery.node.chain.changes import CHANGES_CONTRACT, SettingsChange
 from chandlery.node.chain.contracts import changes_code
 from chandlery.node.chain.genesis import Genesis, GenesisAccount
 from chandlery.node.chain.hardforks import MAX_TRANSACTION_GAS
@@ -82,7 +82,11 @@ def signed(digest: bytes) -> bytes:
 def genesis_until(height: int, codes: list[bytes], fork: int = 5) -> Genesis:
     """Return a genesis that schedules a fork at this height."""
     genesis = genesis_with(codes)
-    word = Change.of(genesis.consensus, height)._replace(fork=fork).word
+    word = (
+        SettingsChange.from_consensus(genesis.consensus, height)
+        ._replace(fork=fork)
+        .storage_word
+    )
     contract = GenesisAccount(nonce=1, code=changes_code(), storage={0: 1, 1: word})
     return replace(genesis, alloc={**genesis.alloc, CHANGES_CONTRACT: contract})
 
@@ -105,7 +109,7 @@ def views(pair: Pair) -> list[StateView]:
     return [executor.view(digest) for executor in (pair.first, pair.second)]
 
 
-def test_opcode_precompile_prices_and_limit_come_at_the_height() -> None:
+def test_osaka_rules_activate_at_the_scheduled_height() -> None:
     codes = [COUNTING, passing_on(P256VERIFY), passing_on(MODEXP)]
     data = (b"\0\1" + bytes(30), signed(DIGEST), modexp(3, 2**500, 10**9, 64))
     plans = [
@@ -131,7 +135,7 @@ def test_opcode_precompile_prices_and_limit_come_at_the_height() -> None:
     assert prices[0] == prices[1] < prices[2] == prices[3]
 
 
-def test_a_call_has_the_rules_of_the_block_that_it_names() -> None:
+def test_call_uses_the_hardfork_of_its_target_block() -> None:
     """This also holds for blocks far in the past or in the future."""
     counting = Call(address_of("alice"), None, code(1) + CLZ, gas=100_000)
     with pair_on(genesis_until(HEIGHT, [])) as pair:
@@ -146,7 +150,7 @@ def test_a_call_has_the_rules_of_the_block_that_it_names() -> None:
                     assert isinstance(estimated, int) == (number >= HEIGHT)
 
 
-def test_a_block_with_a_transaction_above_the_new_limit_is_invalid() -> None:
+def test_block_with_transaction_above_osaka_gas_cap_is_invalid() -> None:
     raw = Draft(UNUSED, gas=MAX_TRANSACTION_GAS + 1).sign("alice")
     with pair_on(genesis_until(1, [])) as pair:
         empty = pair.build([])
@@ -157,7 +161,7 @@ def test_a_block_with_a_transaction_above_the_new_limit_is_invalid() -> None:
                 executor.execute(block)
 
 
-def test_an_unknown_fork_is_not_run_as_a_known_one() -> None:
+def test_building_a_block_under_an_unknown_hardfork_fails() -> None:
     with pair_on(genesis_until(2, [], fork=77)) as pair:
         pair.block([])
         env = pair.chain.env()
@@ -166,7 +170,7 @@ def test_an_unknown_fork_is_not_run_as_a_known_one() -> None:
                 executor.build(pair.chain.header, env, [], LIMITS)
 
 
-def test_a_trace_knows_the_new_opcode_by_name() -> None:
+def test_trace_names_clz_opcode_only_after_osaka() -> None:
     with pair_on(genesis_until(2, [COUNTING])) as pair:
         for name in ("opcode 0x1e not defined", "CLZ"):
             built = pair.build([Planned("alice", Draft(CONTRACTS[0], gas=90_000))])
@@ -178,7 +182,7 @@ def test_a_trace_knows_the_new_opcode_by_name() -> None:
 
 @pytest.mark.parametrize("gas", [21_100, 60_000])
 @pytest.mark.parametrize("osaka_at", [1, 2])
-def test_modexp_with_a_huge_length_has_the_same_trace(osaka_at, gas):
+def test_modexp_with_huge_length_traces_the_same_on_both_executors(osaka_at, gas):
     draft = Draft(MODEXP.to_bytes(20, "big"), data=b"\x01", gas=gas)
     with pair_on(genesis_until(osaka_at, [b"\x00"])) as pair:
         built = pair.build([Planned("alice", draft)])
@@ -212,7 +216,7 @@ CODES = st.lists(st.tuples(LATER, programs()).map(b"".join), min_size=4, max_siz
     max_examples=8,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large],
 )
-def test_both_executors_say_the_same_over_the_height(codes, plans, data):
+def test_executors_agree_across_hardfork_activation(codes, plans, data):
     with pair_on(genesis_until(2, codes)) as pair:
         for plan in plans:
             pair.block(plan)
@@ -241,10 +245,10 @@ def vectors_that_differ(step: int) -> list[str]:
 
 
 @pytest.mark.slow
-def test_public_state_tests_end_alike_on_both() -> None:
+def test_executors_agree_on_sampled_public_state_tests() -> None:
     assert vectors_that_differ(step=30) == []
 
 
 @pytest.mark.long
-def test_all_public_state_tests_end_alike_on_both() -> None:
+def test_executors_agree_on_all_public_state_tests() -> None:
     assert vectors_that_differ(step=1) == []

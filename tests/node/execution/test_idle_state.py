@@ -14,7 +14,7 @@ MOST_MIB = 8
 
 
 @pytest.mark.long
-def test_an_idle_chain_leaves_the_memory_as_it_is() -> None:
+def test_empty_blocks_do_not_grow_memory() -> None:
     pytest.importorskip("chandlery_native")
     process = psutil.Process()
     with opened("native", memory_mib=1_024) as (chain, _):

@@ -63,7 +63,9 @@ def program(targets: list[Address], seed: random.Random) -> bytes:
 
 
 @pytest.mark.parametrize("number", range(12))
-def test_both_executors_answer_alike(number: int, tmp_path: Path) -> None:
+def test_executors_agree_on_calls_with_moved_precompiles(
+    number: int, tmp_path: Path
+) -> None:
     pytest.importorskip("chandlery_native")
     seed = random.Random(number)
     changes = overrides_from(seed)

@@ -77,7 +77,7 @@ def pay(nonce: int = 0, **more: int) -> bytes:
 
 
 @pytest.mark.parametrize("threads", [1, 2])
-def test_senders_of_many_are_those_that_signed(genesis, threads):
+def test_batch_recovery_returns_the_correct_senders(genesis, threads):
     kinds = (legacy, with_access_list, replace)
     raws = [
         kinds[at % 3](Draft(b"", at)).sign(f"signer {at % 50}") for at in range(150)
@@ -89,8 +89,8 @@ def test_senders_of_many_are_those_that_signed(genesis, threads):
     # Interleave them, so known, valid and invalid ones are recovered in parallel.
     raws = [raw for pair in zip(raws, by_chance, strict=True) for raw in pair]
     senders = [sender for pair in zip(senders, signers, strict=True) for sender in pair]
-    executor.recover(raws[::7])
-    found = executor.recover([*raws, b""])
+    executor.recover_senders(raws[::7])
+    found = executor.recover_senders([*raws, b""])
     assert [getattr(info, "sender", None) for info in found] == [*senders, None]
     reasons = {error.kind for error in found[:-1] if isinstance(error, TxError)}
     assert reasons == {ErrorKind.BAD_SIGNATURE}
@@ -107,7 +107,7 @@ def test_a_block_is_pending_until_it_is_committed(chain):
     assert chain.view().nonce(address_of("alice")) == 1
 
 
-def test_a_held_header_with_other_transactions_is_invalid(chain):
+def test_cached_header_with_different_transactions_is_invalid(chain):
     built = chain.build([pay()])
     forged = replace(Block.decode(built.block), transactions=(pay(1),))
     with pytest.raises(BlockInvalid, match="not those of the header"):
@@ -115,7 +115,7 @@ def test_a_held_header_with_other_transactions_is_invalid(chain):
     assert chain.executor.execute(built.block) == built.executed
 
 
-def test_a_transaction_that_runs_too_long_is_refused_and_the_block_goes_on(genesis):
+def test_build_skips_transaction_that_exceeds_the_time_limit(genesis):
     consensus = replace(genesis.consensus, gas_limit=2_000_000_000)
     patient = genesis_for(consensus=consensus)
     chain = LocalChain(NativeExecutor(None, patient), patient)
@@ -132,7 +132,7 @@ def test_a_transaction_that_runs_too_long_is_refused_and_the_block_goes_on(genes
 
 
 @pytest.mark.slow
-def test_a_block_that_runs_too_long_is_given_up_and_is_valid_all_the_same(genesis):
+def test_block_that_times_out_still_executes_without_a_time_limit(genesis):
     consensus = replace(genesis.consensus, gas_limit=2_000_000_000)
     patient = genesis_for(consensus=consensus)
     chain = LocalChain(NativeExecutor(None, patient), patient)
@@ -155,7 +155,7 @@ def test_a_block_that_runs_too_long_is_given_up_and_is_valid_all_the_same(genesi
     chain.executor.close()
 
 
-def test_states_of_the_window_read_alike_after_a_restart(tmp_path, genesis):
+def test_states_in_retention_window_are_readable_after_restart(tmp_path, genesis):
     settings = StateSettings(archive=False, window_blocks=5)
     chain = LocalChain(NativeExecutor(tmp_path, genesis, settings), genesis)
     digests = [chain.add(pay(nonce)).digest for nonce in range(9)]
@@ -174,7 +174,7 @@ def test_states_of_the_window_read_alike_after_a_restart(tmp_path, genesis):
     chain.executor.close()
 
 
-def test_an_archive_reads_every_state(tmp_path, genesis):
+def test_archive_mode_keeps_every_state_readable(tmp_path, genesis):
     settings = StateSettings(window_blocks=1, archive=True)
     chain = LocalChain(NativeExecutor(tmp_path, genesis, settings), genesis)
     digests = [chain.add(pay(nonce)).digest for nonce in range(8)]
@@ -184,7 +184,7 @@ def test_an_archive_reads_every_state(tmp_path, genesis):
     chain.executor.close()
 
 
-def test_a_view_outlives_its_executor_as_far_as_memory_goes(chain):
+def test_view_reads_cached_state_after_executor_is_closed(chain):
     chain.add(pay())
     view = chain.view()
     chain.executor.close()
@@ -209,7 +209,7 @@ def test_views_are_read_from_other_threads_while_blocks_are_made(chain):
     assert set(found) == {0}
 
 
-def test_a_damaged_or_foreign_or_busy_folder_is_refused(tmp_path, genesis):
+def test_damaged_locked_or_other_network_state_is_rejected(tmp_path, genesis):
     first = NativeExecutor(tmp_path, genesis)
     with pytest.raises(ExecutorFailed, match="in use"):
         NativeExecutor(tmp_path, genesis)
@@ -225,7 +225,7 @@ def test_a_damaged_or_foreign_or_busy_folder_is_refused(tmp_path, genesis):
 @pytest.mark.parametrize(
     "time_ms", [100, pytest.param(CALL_TIME_MS, marks=pytest.mark.long)]
 )
-def test_a_call_under_a_clock_ends(chain, time_ms):
+def test_infinite_loop_call_ends_with_execution_timeout(chain, time_ms):
     at = chain.deploy(LOOP)
     call = Call(address_of("alice"), at, gas=10**12, time_ms=time_ms)
     result = chain.view().call(call, chain.env(), {})
@@ -233,7 +233,9 @@ def test_a_call_under_a_clock_ends(chain, time_ms):
 
 
 @pytest.mark.parametrize("offset", [0, 1, 32, 33, 96, 97, 2**64, 2**256 - 1])
-def test_a_hash_of_memory_is_that_of_the_reference(chain, genesis, tmp_path, offset):
+def test_keccak_of_memory_range_matches_the_reference_executor(
+    chain, genesis, tmp_path, offset
+):
     """The range lies within, across or beyond the end of memory. The same bytes are
     hashed twice, then changed bytes.
     """
@@ -254,13 +256,13 @@ def test_a_hash_of_memory_is_that_of_the_reference(chain, genesis, tmp_path, off
             assert len(ours.output) == (96 if is_affordable else 0)
 
 
-def test_an_unknown_tracer_is_named(chain):
+def test_unknown_tracer_error_lists_supported_tracers(chain):
     call = Call(address_of("alice"), address_of("bob"))
     with pytest.raises(TraceError, match="callTracer"):
         chain.view().trace_call(call, chain.env(), {}, TracerConfig("noSuchTracer"))
 
 
-def test_a_call_that_cannot_begin_has_no_trace(chain):
+def test_tracing_a_call_with_insufficient_funds_raises_an_error(chain):
     call = Call(address_of("nobody"), address_of("bob"), value=1)
     with pytest.raises(TraceError, match="insufficient funds"):
         chain.view().trace_call(call, chain.env(), {}, TracerConfig())
@@ -279,13 +281,13 @@ def test_the_number_of_steps_in_a_trace_is_bounded(chain):
     assert tree["error"] == "out of gas"
 
 
-def test_an_unknown_state_is_named_by_its_digest(chain):
+def test_unknown_state_error_includes_the_block_hash(chain):
     with pytest.raises(UnknownState, match="0x0909"):
         chain.executor.view(Hash32(b"\t" * 32))
 
 
 @pytest.mark.long
-def test_a_distant_state_is_read_but_its_proof_is_refused():
+def test_very_old_state_is_readable_but_its_proof_is_refused():
     """A proof rewinds at most a million changes, so that no read exhausts memory."""
     with opened("native", 512) as (grown, orders):
         executor = grown.engine.executor

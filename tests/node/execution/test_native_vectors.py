@@ -43,7 +43,7 @@ def run_state_test(
     return "0x" + root.hex(), "0x" + logs.hex(), refused
 
 
-def test_the_vectors_are_there():
+def test_all_public_state_test_vectors_are_present():
     if not cases():
         pytest.skip("the public vectors are not beside the checkout")
     assert len(cases()) == STATE_TESTS
@@ -55,7 +55,7 @@ def by_folder(names: Iterable[str]) -> list[str]:
 
 
 @pytest.mark.parametrize("folder", by_folder(case["id"] for case in cases()))
-def test_the_state_tests_of_a_folder(folder):
+def test_native_executor_passes_public_state_tests(folder):
     wrong = {}
     for case in cases():
         if by_folder([case["id"]]) == [folder]:
@@ -69,7 +69,7 @@ def test_the_state_tests_of_a_folder(folder):
     assert wrong == {}
 
 
-def test_a_changed_state_gives_another_root():
+def test_changing_a_vector_pre_state_changes_the_state_root():
     """One more wei in `pre` changes the result, so the adapter does use its input."""
     case = next((case for case in cases() if "exception" not in case["expect"]), None)
     if case is None:
@@ -100,7 +100,7 @@ def judge(name: str, case: dict[str, Any]) -> tuple[Any, Any]:
     return expected, ("0x" + digest.hex(), "0x" + sender.hex(), gas)
 
 
-def test_raw_transactions():
+def test_raw_transaction_validation_matches_public_vectors():
     verdicts = {name: judge(name, case) for name, case in raw_transactions().items()}
     if not verdicts:
         pytest.skip("the public vectors are not beside the checkout")

@@ -65,12 +65,12 @@ def compare_damaged(run, rounds: int) -> None:
                 run(case.address, damaged(random, case.data), gas)
 
 
-def test_valid_and_damaged_inputs_give_the_same_results(run):
+def test_executors_agree_on_valid_and_corrupted_precompile_inputs(run):
     compare_damaged(run, 15)
 
 
 @pytest.mark.long
-def test_many_damaged_inputs_give_the_same_results(run):
+def test_executors_agree_on_many_corrupted_precompile_inputs(run):
     compare_damaged(run, 1_000)
 
 

@@ -49,7 +49,7 @@ def rust(put, cargo=RECENT, rustc=RECENT):
     put("rustc", f"echo 'rustc {rustc}'")
 
 
-def test_a_toolchain_is_named_by_its_compilers(tools):
+def test_toolchain_is_identified_by_rust_and_c_compilers(tools):
     rust(tools)
     tools("cc", "exit 0")
     tools("perl", "exit 0")
@@ -83,7 +83,7 @@ def test_cargo_is_found_where_rustup_puts_it(tools, tmp_path, monkeypatch, earli
         ("exit 1", "a cargo that does not run"),
     ],
 )
-def test_a_toolchain_that_will_not_do_is_named_with_what_is_needed(tools, cargo, named):
+def test_unusable_toolchain_error_states_the_requirement(tools, cargo, named):
     rust(tools)
     tools("cc", "exit 0")
     if cargo is None:
@@ -105,7 +105,7 @@ def test_a_toolchain_that_will_not_do_is_named_with_what_is_needed(tools, cargo,
         ("exit 0", "is no perl"),
     ],
 )
-def test_rust_alone_will_not_do(tools, compiler, named):
+def test_rust_without_other_build_tools_is_unavailable(tools, compiler, named):
     rust(tools)
     if compiler:
         tools("cc", compiler)
@@ -151,7 +151,7 @@ def provider(tmp_path, monkeypatch):
     return made
 
 
-def test_what_did_not_build_is_tried_again_only_with_another_toolchain(provider):
+def test_failed_build_is_retried_only_after_toolchain_changes(provider):
     for _ in range(3):
         with pytest.raises(provide.Unavailable, match="did not build"):
             provider.prepare()
@@ -162,7 +162,7 @@ def test_what_did_not_build_is_tried_again_only_with_another_toolchain(provider)
     assert provider.builds == 2
 
 
-def test_who_names_no_place_for_wheels_keeps_what_came_from_one(
+def test_installed_wheel_is_kept_when_no_wheel_directory_is_given(
     provider, tmp_path, monkeypatch
 ):
     provider.outcome = "whole"
@@ -181,13 +181,13 @@ def test_who_names_no_place_for_wheels_keeps_what_came_from_one(
     assert provide.Provider(folder, "").is_current()
 
 
-def test_a_build_tells_its_progress_in_words():
+def test_build_progress_shows_percentage_and_minutes():
     said = provide.progress(75, 130.0)
     assert figures_in(said) == [50, 2]
     assert mentions(provide.progress(900, 60.0), "95 %", "1 minute")
 
 
-def test_what_did_not_build_says_why_and_is_tried_again_on_demand(provider):
+def test_failed_build_reports_compiler_error_and_can_be_retried(provider):
     with pytest.raises(provide.Unavailable, match="error: could not compile that"):
         provider.prepare()
     with pytest.raises(provide.Unavailable, match="make native"):
@@ -195,7 +195,7 @@ def test_what_did_not_build_says_why_and_is_tried_again_on_demand(provider):
     assert provider.builds == 2
 
 
-def test_a_build_that_was_stopped_goes_on_the_next_time(provider, tmp_path):
+def test_interrupted_build_is_retried_next_time(provider, tmp_path):
     provider.outcome = "stopped"
     with pytest.raises(KeyboardInterrupt):
         provider.prepare()
@@ -206,7 +206,7 @@ def test_a_build_that_was_stopped_goes_on_the_next_time(provider, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_wheel_is_taken_where_one_fits(tmp_path, tools):
+def test_matching_prebuilt_wheel_is_used_without_a_toolchain(tmp_path, tools):
     """The wheel is installed from a directory, without a toolchain."""
     folder = tmp_path / "wheels here"
     folder.mkdir()
@@ -229,7 +229,7 @@ def test_a_wheel_is_taken_where_one_fits(tmp_path, tools):
         empty.prepare()
 
 
-def test_the_licences_in_the_wheel_are_those_of_the_lock_file():
+def test_bundled_licences_match_cargo_lock():
     """If this fails, run `python node/execution/rust/licenses.py`."""
     licenses = load("licenses")
     assert licenses.digest_of_lock() in licenses.RESULT.read_text()
@@ -243,7 +243,7 @@ SOURCES_BY_VERSION = {
 
 
 @pytest.mark.lint
-def test_the_version_changes_with_the_sources():
+def test_crate_version_is_bumped_when_rust_sources_change():
     """pip keeps an installed executor unless the new one has a higher version.
 
     If this fails, raise the version in Cargo.toml and Cargo.lock, and add it above.
@@ -255,12 +255,12 @@ def test_the_version_changes_with_the_sources():
     )
 
 
-def test_a_change_in_any_of_its_crates_builds_the_executor_anew():
+def test_rebuild_check_covers_every_workspace_crate():
     members = tomllib.loads((RUST / "Cargo.toml").read_text())["workspace"]["members"]
     assert {*provide.PARTS} == {".", *members}
 
 
-def test_libraries_that_precompiles_run_in_are_optimized():
+def test_precompile_crates_are_built_with_optimization():
     """Gas prices assume optimized code. A slow precompile would delay blocks."""
     profile = tomllib.loads((RUST / "Cargo.toml").read_text())["profile"]["release"]
     levels = {name: own["opt-level"] for name, own in profile["package"].items()}
@@ -270,7 +270,7 @@ def test_libraries_that_precompiles_run_in_are_optimized():
     assert {n for n in computing if levels.get(n, usual) not in (2, 3)} == set()
 
 
-def test_a_command_runs_beside_the_build_and_its_exit_code_counts(tmp_path):
+def test_command_runs_during_the_build_and_its_exit_code_is_returned(tmp_path):
     folder = tmp_path / "native"
     told = 'echo "it runs $0 $(($1 > 1))"; exit 5'
     command = ["--folder", str(folder), "--beside", "sh", "-c", told]

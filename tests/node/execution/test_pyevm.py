@@ -8,7 +8,7 @@ import pytest
 
 from chandlery.node.chain.block import Block, decode_receipt
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
-from chandlery.node.chain.genesis import state_root_of
+from chandlery.node.chain.genesis import compute_state_root
 from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.execution.executor import (
     MAX_PENDING_BLOCKS,
@@ -54,15 +54,15 @@ def pay(word: str, nonce: int = 0, value: int = 1, **more: int) -> bytes:
 
 
 def test_the_genesis_state_has_the_root_of_the_genesis_header(chain, genesis):
-    assert genesis.header.state_root == state_root_of(genesis.alloc)
+    assert genesis.header.state_root == compute_state_root(genesis.alloc)
     assert chain.executor.head == (0, genesis.digest)
     assert chain.view().balance(address_of("alice")) == PURSE
     assert chain.view().code(VALIDATOR_CONTRACT)
 
 
-def test_recovered_transactions_tell_what_a_pool_needs(executor):
+def test_recover_returns_sender_nonce_gas_and_fees(executor):
     raw = Draft(address_of("bob"), 7, value=5, gas=30_000).sign("alice")
-    info, error = executor.recover([raw, b"\xff"])
+    info, error = executor.recover_senders([raw, b"\xff"])
     assert info == TxInfo(
         keccak256(raw),
         address_of("alice"),
@@ -91,7 +91,7 @@ def test_a_transfer_moves_the_value_and_pays_the_fees(chain):
     assert decode_receipt(executed.receipts[0]).succeeded
 
 
-def test_money_is_conserved_but_for_the_burned_base_fee(chain):
+def test_total_balance_is_conserved_except_for_burned_base_fee(chain):
     chain.add(pay("alice"), pay("carol"), pay("dave"))
     accounts = [address_of(word) for word in ("alice", "bob", "carol", "dave", "v1")]
     total = sum(chain.view().balance(at) for at in accounts)
@@ -99,7 +99,9 @@ def test_money_is_conserved_but_for_the_burned_base_fee(chain):
     assert total + burned == 5 * PURSE
 
 
-def test_a_built_block_executes_to_itself_elsewhere(chain, genesis, tmp_path):
+def test_built_block_gives_same_state_root_on_another_executor(
+    chain, genesis, tmp_path
+):
     at = chain.deploy(COUNTER)
     chain.add(Draft(at).sign("bob"), Draft(at).sign("carol"), pay("dave"))
     other = PyEvmExecutor(tmp_path / "other", genesis)
@@ -111,12 +113,12 @@ def test_a_built_block_executes_to_itself_elsewhere(chain, genesis, tmp_path):
     other.close()
 
 
-def test_execute_does_not_run_a_block_again_that_is_held(chain):
+def test_execute_returns_cached_result_for_a_built_block(chain):
     built = chain.build([pay("alice")])
     assert chain.executor.execute(built.block) is built.executed
 
 
-def test_siblings_do_not_see_each_other(chain):
+def test_sibling_blocks_have_independent_state(chain):
     first = chain.build([pay("alice", value=1)])
     second = chain.build([pay("alice", value=2)])
     third = chain.build([])
@@ -126,14 +128,14 @@ def test_siblings_do_not_see_each_other(chain):
     assert chain.view().balance(address_of("bob")) == PURSE + 2
 
 
-def test_committing_drops_the_siblings(chain):
+def test_commit_discards_sibling_blocks(chain):
     first, second = chain.build([pay("alice")]), chain.build([])
     chain.commit(second)
     with pytest.raises(UnknownState):
         chain.executor.commit(first.executed.digest)
 
 
-def test_commit_and_discard_may_be_said_twice(chain):
+def test_commit_and_discard_are_idempotent(chain):
     built = chain.build([pay("alice")])
     chain.commit(built)
     chain.executor.commit(built.executed.digest)
@@ -142,7 +144,7 @@ def test_commit_and_discard_may_be_said_twice(chain):
     assert chain.view().nonce(address_of("alice")) == 1
 
 
-def test_what_is_not_committed_has_no_view(chain):
+def test_uncommitted_block_has_no_state_view(chain):
     built = chain.build([])
     with pytest.raises(UnknownState):
         chain.executor.view(built.executed.digest)
@@ -156,7 +158,7 @@ def _on_unknown_parent(block: bytes) -> bytes:
     return Block(header, decoded.transactions).encode()
 
 
-def test_pending_blocks_are_bounded_and_the_oldest_goes(chain):
+def test_oldest_pending_block_is_evicted_at_the_limit(chain):
     built = [chain.build([pay("alice", value=n)]) for n in range(MAX_PENDING_BLOCKS)]
     chain.build([])
     with pytest.raises(UnknownState):
@@ -164,7 +166,7 @@ def test_pending_blocks_are_bounded_and_the_oldest_goes(chain):
     chain.commit(built[1])
 
 
-def test_a_commit_must_follow_the_head(chain):
+def test_commit_of_block_that_does_not_extend_the_head_fails(chain):
     chain.add()
     old = chain.executor.build(
         chain.genesis.header, replace(chain.env(), number=2), [], _limits()
@@ -188,7 +190,7 @@ def _limits(**changes: int) -> BuildLimits:
         ("extra_data", bytes(32)),
     ],
 )
-def test_a_header_that_lies_about_its_execution_is_invalid(chain, field, value):
+def test_header_with_wrong_execution_results_is_invalid(chain, field, value):
     block = Block.decode(chain.build([pay("alice")]).block)
     forged = Block(replace(block.header, **{field: value}), block.transactions)
     with pytest.raises(BlockInvalid, match=field.replace("_", " ")[:5]):
@@ -215,19 +217,19 @@ def test_a_block_with_an_invalid_transaction_is_invalid(chain, raw, kind):
         chain.executor.execute(forged)
 
 
-def test_a_held_header_with_other_transactions_is_an_invalid_block(chain):
+def test_cached_header_with_different_transactions_is_invalid(chain):
     block = Block.decode(chain.build([pay("bob")]).block)
     forged = Block(block.header, (pay("alice"),)).encode()
     with pytest.raises(BlockInvalid, match="not those of the header"):
         chain.executor.execute(forged)
 
 
-def test_bytes_that_are_no_block_are_an_invalid_block(executor):
+def test_undecodable_block_is_invalid(executor):
     with pytest.raises(BlockInvalid):
         executor.execute(b"\xc0")
 
 
-def test_build_skips_what_is_invalid_and_says_what_never_can_be(chain):
+def test_build_skips_invalid_transactions_and_reports_rejected_ones(chain):
     raws = [
         pay("alice"),
         pay("stranger"),
@@ -246,7 +248,7 @@ def test_build_skips_what_is_invalid_and_says_what_never_can_be(chain):
     assert Block.decode(built.block).transactions == (raws[0], raws[4])
 
 
-def test_build_respects_gas_and_bytes(chain):
+def test_build_respects_gas_and_byte_limits(chain):
     raws = [pay("alice"), pay("carol"), pay("dave")]
     assert chain.build(raws, _limits(gas=42_000)).included == (0, 1)
     room = len(raws[0]) + len(raws[2])
@@ -254,7 +256,7 @@ def test_build_respects_gas_and_bytes(chain):
     assert chain.build(raws, _limits(time_ms=0)).included == ()
 
 
-def test_a_transaction_that_takes_too_long_is_refused_and_the_block_goes_on(chain):
+def test_build_skips_transaction_that_exceeds_the_time_limit(chain):
     at = chain.deploy(LOOP)
     endless = Draft(at, gas=29_000_000).sign("bob")
     built = chain.build([endless, pay("carol")], _limits(time_ms=100))
@@ -265,7 +267,7 @@ def test_a_transaction_that_takes_too_long_is_refused_and_the_block_goes_on(chai
     assert chain.view().nonce(address_of("bob")) == 0
 
 
-def test_the_state_is_there_again_after_a_restart(tmp_path, genesis):
+def test_state_survives_a_restart(tmp_path, genesis):
     executor = PyEvmExecutor(tmp_path / "again", genesis)
     chain = LocalChain(executor, genesis)
     at = chain.deploy(COUNTER)
@@ -281,7 +283,7 @@ def test_the_state_is_there_again_after_a_restart(tmp_path, genesis):
     again.close()
 
 
-def test_a_head_that_was_lost_is_replayed_to_the_same_state(tmp_path, genesis):
+def test_unflushed_blocks_are_replayed_to_the_same_state(tmp_path, genesis):
     executor = PyEvmExecutor(tmp_path / "lost", genesis)
     chain = LocalChain(executor, genesis)
     for nonce in range(FLUSH_BLOCKS + 3):
@@ -326,14 +328,14 @@ def test_a_state_of_another_network_is_refused(tmp_path, genesis):
         PyEvmExecutor(tmp_path / "state", genesis_for(validators=("v2",)))
 
 
-def test_block_hashes_of_ancestors_are_seen(chain):
+def test_blockhash_returns_the_parent_hash(chain):
     at = chain.deploy(bytes.fromhex("60014303405f5500"))  # It stores the parent's hash.
     parent = chain.header.digest
     chain.send("alice", Draft(at))
     assert chain.view().slot(at, 0) == int.from_bytes(parent, "big")
 
 
-def test_the_system_contracts_are_told_of_every_block(chain):
+def test_history_and_beacon_root_contracts_are_updated_each_block(chain):
     genesis_hash = chain.header.digest
     chain.add()
     history = bytes.fromhex("0000f90827f1c53a10cb7a02335b175320002935")
@@ -343,7 +345,7 @@ def test_the_system_contracts_are_told_of_every_block(chain):
     assert chain.view().slot(roots, timestamp % 8191) == timestamp
 
 
-def test_blocks_of_one_second_may_follow_each_other(chain):
+def test_consecutive_blocks_may_have_the_same_timestamp(chain):
     first = chain.executor.build(
         chain.header, replace(chain.env(), timestamp=5), [], _limits()
     )
@@ -354,9 +356,7 @@ def test_blocks_of_one_second_may_follow_each_other(chain):
     assert chain.commit(second).validators == chain.genesis.validators.addresses
 
 
-def test_a_proposal_that_runs_too_long_is_given_up_and_is_valid_all_the_same(
-    chain, tmp_path
-):
+def test_block_that_times_out_still_executes_without_a_time_limit(chain, tmp_path):
     other = PyEvmExecutor(tmp_path / "other", chain.genesis)
     built = chain.build([Draft(address_of("bob"), value=1).sign("alice")])
     with pytest.raises(ExecutionTimeout, match="block 1 runs longer"):
@@ -365,7 +365,7 @@ def test_a_proposal_that_runs_too_long_is_given_up_and_is_valid_all_the_same(
     other.close()
 
 
-def test_a_precompile_that_would_overrun_its_time_is_not_begun(chain, tmp_path):
+def test_slow_precompile_call_raises_execution_timeout(chain, tmp_path):
     """In Python, an alt_bn128 pairing or a large MODEXP blocks the interpreter."""
     pairing = code(32, 0, 10 * 192, 0, 0, 8, "GAS", "CALL")
     sizes = code(32, 0, "MSTORE", 2**20, 32, "MSTORE", 32, 64, "MSTORE")

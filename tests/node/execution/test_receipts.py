@@ -61,7 +61,7 @@ def block_of_all_kinds(chain: LocalChain) -> Parts:
     return block, executed.receipts, senders
 
 
-def test_every_field_is_the_same_for_every_kind_of_transaction(chain):
+def test_native_and_python_receipt_json_match_for_all_types(chain):
     block, receipts, senders = block_of_all_kinds(chain)
     encoded = encoded_receipts(block, receipts, senders)
     assert encoded is not None
@@ -72,13 +72,13 @@ def test_every_field_is_the_same_for_every_kind_of_transaction(chain):
     assert list(written[0]) == list(receipts_json(block, receipts, senders)[0])
 
 
-def test_an_empty_block_has_an_empty_list(chain):
+def test_empty_block_receipts_encode_as_empty_list(chain):
     chain.commit(chain.build([]))
     block = Block.decode(chain.blocks[-1])
     assert encoded_receipts(block, (), []) == b"[]"
 
 
-def test_what_is_no_blocks_is_refused(chain):
+def test_mismatched_or_malformed_receipts_are_rejected(chain):
     block, receipts, senders = block_of_all_kinds(chain)
     with pytest.raises(ValueError, match="as many receipts"):
         encoded_receipts(block, receipts[1:], senders)
@@ -86,7 +86,7 @@ def test_what_is_no_blocks_is_refused(chain):
         encoded_receipts(block, (b"\x02\xc0", *receipts[1:]), senders)
 
 
-def test_without_the_package_python_writes_them(chain, monkeypatch):
+def test_native_receipt_encoding_returns_none_without_the_package(chain, monkeypatch):
     block, receipts, senders = block_of_all_kinds(chain)
     monkeypatch.delitem(sys.modules, "chandlery_native")
     assert encoded_receipts(block, receipts, senders) is None

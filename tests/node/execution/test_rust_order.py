@@ -74,11 +74,11 @@ def out_of_order(order: list[str], modules: Modules) -> list[str]:
     return found
 
 
-def test_no_modules_need_each_other() -> None:
+def test_rust_modules_have_no_dependency_cycles() -> None:
     assert circle_in(modules_in(SOURCES)) == []
 
 
-def test_modules_need_only_what_the_stated_order_puts_before_them() -> None:
+def test_rust_module_dependencies_follow_the_documented_order() -> None:
     [stated] = ORDER.findall((SOURCES / "lib.rs").read_text())
     order = re.findall(r"\w+", stated)
     modules = modules_in(SOURCES)
@@ -95,13 +95,13 @@ def test_modules_need_only_what_the_stated_order_puts_before_them() -> None:
         "fn f() { crate::b::g() }",
     ],
 )
-def test_each_way_to_name_a_module_counts(text: str) -> None:
+def test_dependency_check_recognizes_every_rust_import_form(text: str) -> None:
     modules = {"a": text, "b": "use crate::a;", "c": "// crate::a\nuse std::{a, b};"}
     assert {*circle_in(modules)} == {"a", "b"}
     assert out_of_order(["c", "a", "b"], modules) == ["a: b"]
 
 
-def test_a_module_and_the_parts_of_it_have_an_order_too() -> None:
+def test_cycle_between_module_and_submodule_is_detected() -> None:
     modules = {"a": "mod b;\nuse b::Thing;", "a::b": "use super::Other;"}
     assert {*circle_in(modules)} == {"a", "a::b"}
     assert circle_in({**modules, "a": "mod b;"}) == []

@@ -7,7 +7,11 @@ import pytest
 
 from chandlery.node.execution import select
 from chandlery.node.execution.pyevm import PyEvmExecutor
-from chandlery.node.execution.select import ExecutorUnavailable, choose, open_executor
+from chandlery.node.execution.select import (
+    ExecutorUnavailable,
+    choose_executor,
+    open_executor,
+)
 from tests.node.execution.local_chain import genesis_for
 
 
@@ -16,11 +20,11 @@ def without(*absent: str):
     return lambda name: None if name in absent else object()
 
 
-def test_auto_prefers_the_native_one(monkeypatch):
+def test_auto_prefers_native_executor_and_falls_back_to_py_evm(monkeypatch):
     monkeypatch.setattr(select, "find_spec", without())
-    assert choose("auto") == "native"
+    assert choose_executor("auto") == "native"
     monkeypatch.setattr(select, "find_spec", without("chandlery_native"))
-    assert choose("auto") == "pyevm"
+    assert choose_executor("auto") == "pyevm"
 
 
 @pytest.mark.parametrize(
@@ -31,21 +35,23 @@ def test_auto_prefers_the_native_one(monkeypatch):
         ("pyevm", ("eth",), "pip install py-evm"),
     ],
 )
-def test_what_cannot_be_opened_says_what_to_do(monkeypatch, kind, absent, says):
+def test_unavailable_executor_error_explains_how_to_fix_it(
+    monkeypatch, kind, absent, says
+):
     monkeypatch.setattr(select, "find_spec", without(*absent))
     with pytest.raises(ExecutorUnavailable, match=says):
-        choose(kind)
+        choose_executor(kind)
 
 
-def test_an_older_build_of_the_native_one_is_not_used(monkeypatch):
+def test_outdated_native_build_is_not_used(monkeypatch):
     native = pytest.importorskip("chandlery_native", reason="no native executor")
     monkeypatch.delattr(native, "Scratch")
-    assert choose("auto") == "pyevm"
+    assert choose_executor("auto") == "pyevm"
     with pytest.raises(ExecutorUnavailable, match="older build: run `make native`"):
-        choose("native")
+        choose_executor("native")
 
 
-def test_an_executor_does_not_verify_itself(tmp_path):
+def test_verifying_an_executor_with_itself_is_rejected(tmp_path):
     with pytest.raises(ExecutorUnavailable, match="cannot verify itself"):
         open_executor("pyevm", tmp_path, genesis_for(), verify_with="pyevm")
     again = open_executor("pyevm", tmp_path, genesis_for())  # The failure closed it.
@@ -53,7 +59,7 @@ def test_an_executor_does_not_verify_itself(tmp_path):
     again.close()
 
 
-def test_choosing_loads_no_py_evm():
+def test_importing_executor_selection_does_not_import_py_evm():
     program = (
         "import sys, node.execution.select, node.execution.verifying;"
         "import chandlery.node.execution.validation;"

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.chain.hardforks import Hardfork, Rules
+from chandlery.node.chain.hardforks import EvmRules, Hardfork
 from chandlery.node.execution import validation
 from chandlery.node.execution.reference import blocks as runner
 from chandlery.node.execution.reference.machine import BlockContext, ReferenceState
@@ -17,7 +17,7 @@ from chandlery.node.execution.reference.world import (
     Account,
     WorldState,
 )
-from chandlery.node.execution.validation import Admitted, TransactionError
+from chandlery.node.execution.validation import TransactionError, ValidatedTransaction
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
 from tests.node.execution.state_vectors import (
     CHAIN_ID,
@@ -83,7 +83,7 @@ def run(case: dict[str, Any]) -> tuple[str, str]:
     rejected.
     """
     world = world_of(case["pre"])
-    rules = Rules(Hardfork[case["fork"].upper()])
+    rules = EvmRules(Hardfork[case["fork"].upper()])
     context = replace(context_of(case["env"]), rules=rules)
     tx, sender = transaction_of(case["tx"])
     account = world.get(sender)
@@ -100,7 +100,7 @@ def run(case: dict[str, Any]) -> tuple[str, str]:
         assert "exception" in case["expect"]
     else:
         state = ReferenceState(world, context)
-        logs = runner.run_transaction(state, Admitted(tx, sender)).logs
+        logs = runner.run_transaction(state, ValidatedTransaction(tx, sender)).logs
     return "0x" + world.seal().root.hex(), "0x" + logs_hash(logs).hex()
 
 
@@ -119,7 +119,7 @@ def sampled() -> list[dict[str, Any]]:
     ]
 
 
-def test_the_vectors_are_there():
+def test_public_state_test_vectors_are_present():
     if not FITTING:
         pytest.skip("the public vectors are not beside the checkout")
     assert len(FITTING) > 1_200
@@ -127,11 +127,11 @@ def test_the_vectors_are_there():
 
 @pytest.mark.parametrize("case", sampled(), ids=lambda case: case["id"])
 @pytest.mark.slow
-def test_a_sampled_state_test(case):
+def test_reference_executor_passes_sampled_public_state_test(case):
     check(case)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("case", FITTING, ids=lambda case: case["id"])
-def test_a_state_test(case):
+def test_reference_executor_passes_public_state_test(case):
     check(case)

@@ -13,7 +13,7 @@ from web3 import Web3
 
 from chandlery.common.ports import free_ports
 from chandlery.node.chain.genesis import ConsensusConfig
-from chandlery.node.chain.hardforks import ForkAt, Hardfork
+from chandlery.node.chain.hardforks import ForkActivation, Hardfork
 from chandlery.node.execution.executor import (
     AccountOverride,
     BlockEnv,
@@ -23,7 +23,7 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.execution.select import open_dev_executor
 from chandlery.node.primitives.types import hex_data
-from chandlery.node.rpc.methods.tracing import answer_of, asked_of_executor
+from chandlery.node.rpc.methods.tracing import convert_trace, executor_tracer
 from tests import programs
 from tests.node.execution.assembler import call_to, code
 from tests.node.execution.faulty_programs import (
@@ -51,16 +51,16 @@ class BothExecutors:
     """Traces calls on both executors, and asserts that the traces are equal."""
 
     def __init__(self, fork: Hardfork) -> None:
-        schedule = (ForkAt(0, fork.label),)
+        schedule = (ForkActivation(0, fork.label),)
         genesis = genesis_for(consensus=ConsensusConfig(fork_schedule=schedule))
-        self.env = BlockEnv.of(genesis.header)
+        self.env = BlockEnv.from_header(genesis.header)
         self.executors = [open_dev_executor(n, genesis) for n in ("pyevm", "native")]
         self.views = [each.view(genesis.header.digest) for each in self.executors]
 
     def trace(self, case: Scenario, tracer: TracerConfig) -> Any:
-        call, asked = replace(case.call, time_ms=600_000), asked_of_executor(tracer)
+        call, asked = replace(case.call, time_ms=600_000), executor_tracer(tracer)
         first, second = (
-            answer_of(tracer, view.trace_call(call, self.env, case.accounts, asked))
+            convert_trace(tracer, view.trace_call(call, self.env, case.accounts, asked))
             for view in self.views
         )
         assert_same(first, second, case)
@@ -284,7 +284,7 @@ def shorten_precompile_errors(frame: Any) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(3_600)
 @pytest.mark.needs("geth")
-def test_the_traces_are_those_of_geth(both, geth):
+def test_traces_match_those_of_geth(both, geth):
     for case in (*(row[0] for row in FAILURES.values()), *map(scenario, range(2_000))):
         for tracer in TRACERS:
             expected = trace_on_geth(geth, case, tracer)

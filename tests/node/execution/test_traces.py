@@ -3,7 +3,7 @@
 import pytest
 
 from chandlery.node.execution.executor import Call, TracerConfig
-from chandlery.node.execution.select import choose, open_executor
+from chandlery.node.execution.select import choose_executor, open_executor
 from tests.node.execution.assembler import call_to, code
 from tests.node.execution.differential import genesis_with
 from tests.node.execution.local_chain import LocalChain
@@ -22,7 +22,7 @@ CODES = (CREATES_NOTHING, CALLS_NOTHING, CALLS_A_STOP, STOPS)
 def chain(request, tmp_path):
     pytest.importorskip({"native": "chandlery_native", "pyevm": "eth"}[request.param])
     genesis = genesis_with(CODES)
-    executor = open_executor(choose(request.param), tmp_path, genesis)
+    executor = open_executor(choose_executor(request.param), tmp_path, genesis)
     yield LocalChain(executor, genesis)
     executor.close()
 
@@ -40,7 +40,7 @@ def test_empty_code_has_no_steps(chain):
         assert steps(chain, at)[-3:] == [(1, opcode), (1, "POP"), (1, "STOP")]
 
 
-def test_code_that_stops_at_once_has_one(chain):
+def test_code_with_only_stop_has_one_trace_step(chain):
     called = [(1, "CALL"), (2, "STOP"), (1, "POP"), (1, "STOP")]
     assert steps(chain, CONTRACTS[2])[-4:] == called
     assert steps(chain, CONTRACTS[3]) == [(1, "STOP")]

@@ -13,9 +13,9 @@ from chandlery.node.execution.executor import MAX_TRANSACTION_BYTES, ErrorKind
 from chandlery.node.execution.validation import (
     DELEGATION_PREFIX,
     MAX_NONCE,
-    Admitted,
     TransactionError,
-    admit,
+    ValidatedTransaction,
+    decode_and_validate,
     floor_gas,
     intrinsic_gas,
     validate_stateful,
@@ -37,12 +37,12 @@ PLAIN = Draft(BOB, 3, value=7, data=b"\0\1", gas=50_000)
 
 def kind_of(raw: bytes) -> ErrorKind:
     with pytest.raises(TransactionError) as caught:
-        admit(raw, CHAIN_ID)
+        decode_and_validate(raw, CHAIN_ID)
     return caught.value.kind
 
 
 @pytest.mark.parametrize("kind", [LEGACY, ACCESS_LIST, 2, SET_CODE])
-def test_every_type_is_admitted_with_its_sender(kind):
+def test_every_transaction_type_is_admitted_with_its_sender(kind):
     draft = replace(
         PLAIN,
         gas=60_000,
@@ -50,7 +50,7 @@ def test_every_type_is_admitted_with_its_sender(kind):
         access_list=[] if kind == LEGACY else [(BOB, [1, 2])],
         authorizations=[authorization("carol", BOB, 0)] if kind == SET_CODE else [],
     )
-    admitted = admit(draft.sign("alice"), CHAIN_ID)
+    admitted = decode_and_validate(draft.sign("alice"), CHAIN_ID)
     assert admitted.sender == address_of("alice")
     assert admitted.tx.type == kind
     assert (admitted.tx.nonce, admitted.tx.value, admitted.tx.to) == (3, 7, BOB)
@@ -85,25 +85,27 @@ def test_every_type_is_admitted_with_its_sender(kind):
         (replace(PLAIN, to=b"\1" * 19), ErrorKind.MALFORMED),
     ],
 )
-def test_a_rule_that_needs_no_state(draft, kind):
+def test_stateless_rule_violation_gives_expected_error_kind(draft, kind):
     assert kind_of(draft.sign("alice")) == kind
 
 
-def test_gas_limits_are_sufficient_at_the_exact_figure():
+def test_gas_limit_is_checked_exactly_at_intrinsic_and_floor_cost():
     intrinsic = replace(PLAIN, gas=21_000 + 4 + 16)
     assert kind_of(replace(intrinsic, gas=intrinsic.gas - 1).sign("alice")) in (
         ErrorKind.INTRINSIC_GAS,
     )
     floor = replace(PLAIN, gas=21_000 + 10 * (1 + 4))
-    admit(floor.sign("alice"), CHAIN_ID)
+    decode_and_validate(floor.sign("alice"), CHAIN_ID)
     below = replace(floor, gas=floor.gas - 1)
     assert kind_of(below.sign("alice")) == ErrorKind.FLOOR_GAS
     largest = Draft(data=bytes(MAX_INITCODE_BYTES), gas=10**7)
-    admit(largest.sign("alice"), CHAIN_ID)
+    decode_and_validate(largest.sign("alice"), CHAIN_ID)
 
 
 def test_intrinsic_gas_counts_data_words_lists_and_authorizations():
-    creation = admit(Draft(data=b"\0\1" * 20, gas=10**6).sign("alice"), CHAIN_ID).tx
+    creation = decode_and_validate(
+        Draft(data=b"\0\1" * 20, gas=10**6).sign("alice"), CHAIN_ID
+    ).tx
     assert intrinsic_gas(creation) == 21_000 + 32_000 + 20 * 4 + 20 * 16 + 2 * 2
     draft = replace(
         PLAIN,
@@ -113,7 +115,7 @@ def test_intrinsic_gas_counts_data_words_lists_and_authorizations():
         access_list=[(BOB, [1, 2]), (BOB, [])],
         authorizations=[authorization("carol", BOB, 0)],
     )
-    listed = admit(draft.sign("alice"), CHAIN_ID).tx
+    listed = decode_and_validate(draft.sign("alice"), CHAIN_ID).tx
     assert intrinsic_gas(listed) == 21_000 + 2 * 2_400 + 2 * 1_900 + 25_000
     assert floor_gas(b"\0\1") == 21_000 + 50
 
@@ -133,7 +135,7 @@ def test_intrinsic_gas_counts_data_words_lists_and_authorizations():
         (PLAIN.sign("alice")[1:], ErrorKind.MALFORMED),
     ],
 )
-def test_bytes_that_are_no_transaction(raw, kind):
+def test_malformed_transaction_bytes_give_expected_error_kind(raw, kind):
     assert kind_of(raw) == kind
 
 
@@ -153,7 +155,7 @@ def parts(raw: bytes) -> tuple[int, int, int]:
 
 
 @pytest.mark.parametrize("kind", [LEGACY, 2])
-def test_a_high_s_is_refused_though_it_recovers_the_same_key(kind):
+def test_signature_with_high_s_value_is_rejected(kind):
     raw = replace(PLAIN, type=kind).sign("alice")
     v, _, s = parts(raw)
     flipped = v + 1 if v % 2 == (kind == LEGACY) else v - 1
@@ -163,7 +165,7 @@ def test_a_high_s_is_refused_though_it_recovers_the_same_key(kind):
 @pytest.mark.parametrize(
     "changes", [{"r": 0}, {"s": 0}, {"r": ORDER}, {"s": ORDER}, {"v": 2}, {"r": 5}]
 )
-def test_a_signature_of_wrong_form_is_refused(changes):
+def test_malformed_signature_is_rejected(changes):
     raw = PLAIN.sign("alice")
     assert kind_of(resigned(raw, **changes)) == ErrorKind.BAD_SIGNATURE
 
@@ -178,7 +180,7 @@ def test_a_signature_of_wrong_form_is_refused(changes):
         (37, ErrorKind.WRONG_CHAIN),
     ],
 )
-def test_v_of_a_legacy_transaction_must_name_this_chain(v, kind):
+def test_legacy_transaction_v_must_encode_this_chain_id(v, kind):
     assert kind_of(resigned(replace(PLAIN, type=LEGACY).sign("alice"), v=v)) == kind
 
 
@@ -194,15 +196,17 @@ def test_v_of_a_legacy_transaction_must_name_this_chain(v, kind):
         ((3, 10**18, DELEGATION_PREFIX), 1, 50_000, ErrorKind.SENDER_HAS_CODE),
     ],
 )
-def test_a_rule_that_needs_state(account, base_fee, gas_limit, kind):
-    tx = admit(PLAIN.sign("alice"), CHAIN_ID).tx
+def test_stateful_rule_violation_gives_expected_error_kind(
+    account, base_fee, gas_limit, kind
+):
+    tx = decode_and_validate(PLAIN.sign("alice"), CHAIN_ID).tx
     with pytest.raises(TransactionError) as caught:
         validate_stateful(tx, account, base_fee, gas_limit)
     assert caught.value.kind == kind
 
 
 def test_a_delegated_account_may_send():
-    tx = admit(PLAIN.sign("alice"), CHAIN_ID).tx
+    tx = decode_and_validate(PLAIN.sign("alice"), CHAIN_ID).tx
     code = DELEGATION_PREFIX + BOB
     validate_stateful(tx, (3, 7 + 50_000 * 10**10, code), 10**10, 50_000)
 
@@ -214,14 +218,14 @@ def vectors() -> list[tuple[str, dict]]:
     return list(json.loads(lzma.open(path).read()).items())
 
 
-def answer_to(raw: bytes) -> Admitted | TransactionError:
+def answer_to(raw: bytes) -> ValidatedTransaction | TransactionError:
     try:
-        return admit(raw, 1)
+        return decode_and_validate(raw, 1)
     except TransactionError as error:
         return error
 
 
-def test_public_vectors():
+def test_transaction_validation_matches_public_vectors():
     """Decoding and rejection match the vectors, except that this chain also rejects
     unprotected legacy transactions and fees above 128 bits.
     """
@@ -233,7 +237,7 @@ def test_public_vectors():
         if expected is None:
             continue
         found = answer_to(bytes.fromhex(case["txbytes"].removeprefix("0x")))
-        if isinstance(found, Admitted):
+        if isinstance(found, ValidatedTransaction):
             assert "0x" + found.sender.hex() == expected["sender"], name
             assert "0x" + found.tx.hash.hex() == expected["hash"], name
             assert intrinsic_gas(found.tx) == int(expected["intrinsicGas"], 16), name

@@ -61,8 +61,8 @@ class Strict(PyEvmExecutor):
 
     name = "strict"
 
-    def recover(self, raws):
-        answers = super().recover(raws)
+    def recover_senders(self, raws):
+        answers = super().recover_senders(raws)
         return [TxError(a.hash, ErrorKind.MALFORMED, "no") for a in answers]
 
 
@@ -90,10 +90,10 @@ def pay(nonce: int = 0) -> bytes:
     return Draft(address_of("bob"), nonce, value=1).sign("alice")
 
 
-def test_two_that_agree_are_as_one(first, beside):
+def test_agreeing_executors_behave_like_a_single_executor(first, beside):
     both = beside(PyEvmExecutor)
     chain = LocalChain(both, GENESIS)
-    assert both.recover([pay(), b""]) == first.recover([pay(), b""])
+    assert both.recover_senders([pay(), b""]) == first.recover_senders([pay(), b""])
     chain.add(pay())
     discarded = chain.build([pay(1)])
     both.discard(discarded.executed.digest)
@@ -103,7 +103,7 @@ def test_two_that_agree_are_as_one(first, beside):
     both.close()
 
 
-def test_another_result_of_the_own_block_halts(beside):
+def test_executors_disagreeing_on_a_built_block_halt_the_node(beside):
     chain = LocalChain(beside(Forgetful), GENESIS)
     with pytest.raises(ExecutorsDisagree, match=r"gas_used\[0\] 21000") as caught:
         chain.build([pay()])
@@ -111,7 +111,7 @@ def test_another_result_of_the_own_block_halts(beside):
     assert "forgetful" in str(caught.value)
 
 
-def test_a_changed_gas_constant_halts(beside):
+def test_executor_with_different_gas_constant_halts_the_node(beside):
     both = beside(Costlier)
     chain = LocalChain(both, GENESIS)
     clearing = code(1, 0, "SSTORE", 0, 0, "SSTORE")
@@ -120,9 +120,7 @@ def test_a_changed_gas_constant_halts(beside):
         chain.send("alice", Draft(at))
 
 
-def test_a_block_that_both_refuse_is_invalid_and_one_that_one_refuses_halts(
-    first, beside
-):
+def test_block_rejected_by_both_executors_is_invalid(first, beside):
     both = beside(PyEvmExecutor)
     built = LocalChain(first, GENESIS).build([pay()])
     first.discard(built.executed.digest)
@@ -136,7 +134,7 @@ def test_a_block_that_both_refuse_is_invalid_and_one_that_one_refuses_halts(
 
 
 @pytest.mark.slow
-def test_an_own_block_that_takes_the_second_too_long_is_given_up(tmp_path):
+def test_build_times_out_when_verifying_executor_is_too_slow(tmp_path):
     """The driver then retries with fewer transactions, and finally without this one."""
     first = Patient(tmp_path / "first", GENESIS)
     both = VerifyingExecutor(first, PyEvmExecutor(tmp_path / "second", GENESIS))
@@ -149,13 +147,13 @@ def test_an_own_block_that_takes_the_second_too_long_is_given_up(tmp_path):
     both.close()
 
 
-def test_another_verdict_on_a_transaction_halts(beside):
+def test_executors_disagreeing_on_a_transaction_halt_the_node(beside):
     both = beside(Strict)
     with pytest.raises(ExecutorsDisagree, match="malformed"):
-        both.recover([pay()])
+        both.recover_senders([pay()])
 
 
-def test_after_a_crash_the_one_behind_catches_up_alone(first, tmp_path):
+def test_lagging_executor_catches_up_after_a_crash(first, tmp_path):
     chain = LocalChain(first, GENESIS)
     for nonce in range(3):
         chain.add(pay(nonce))

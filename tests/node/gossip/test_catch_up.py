@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import pytest
 
-from chandlery.node.chain.block import Block, Header, HeaderRules, prev_randao_of
+from chandlery.node.chain.block import Block, Header, HeaderRules, derive_prev_randao
 from chandlery.node.chain.validators import (
     CommitCertificate,
     MessageCode,
@@ -20,18 +20,18 @@ from chandlery.node.chain.validators import (
 from chandlery.node.gossip import catch_up
 from chandlery.node.gossip.catch_up import (
     MAX_PEERS,
-    Apply,
-    Ask,
-    Blame,
+    ApplyBlock,
     BlockRefused,
-    CatchUp,
-    Checks,
+    BlockSync,
+    PenalizePeer,
+    RequestBlocks,
     SyncEffect,
     SyncLimits,
+    VerificationContext,
     body_matches,
-    verify,
+    verify_certified_block,
 )
-from chandlery.node.gossip.messages import MAX_BLOCKS_PER_ANSWER, Blocks
+from chandlery.node.gossip.messages import MAX_BLOCKS_PER_RESPONSE, Blocks
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.trie import list_root
 from chandlery.node.primitives.types import Address, Hash32
@@ -40,12 +40,14 @@ from tests.node.storage.samples import GENESIS, child_of
 # The test chains have real keys and seals, and empty blocks.
 
 DOMAIN = SigningDomain(7_001, GENESIS.digest)
-CHECKS = Checks(DOMAIN, Secp256k1Verifier(), HeaderRules(30_000_000, True, 15))
+CHECKS = VerificationContext(
+    DOMAIN, Secp256k1Verifier(), HeaderRules(30_000_000, True, 15)
+)
 KEYS = [PrivateKey(bytes([3]) * 31 + bytes([n])) for n in range(1, 8)]
 
 
 def set_of(keys: list[PrivateKey]) -> ValidatorSet:
-    return ValidatorSet.of([key.address for key in keys])
+    return ValidatorSet.from_addresses([key.address for key in keys])
 
 
 FIRST = KEYS[:4]
@@ -87,7 +89,7 @@ def chain(length: int, change_at: int = 0) -> list[Link]:
         header = child_of(
             parent,
             base_fee_per_gas=0,
-            prev_randao=prev_randao_of(parent.digest, height),
+            prev_randao=derive_prev_randao(parent.digest, height),
             transactions_root=list_root(raws),
             withdrawals_root=GENESIS.withdrawals_root,
             extra_data=set_of(following).digest,
@@ -104,17 +106,17 @@ PEERS = [Address(bytes([n]) * 20) for n in range(1, 7)]
 
 
 class World:
-    """A CatchUp state machine with fake peers and a manual clock."""
+    """A BlockSync state machine with fake peers and a manual clock."""
 
     def __init__(self) -> None:
         first = set_of(FIRST)
-        self.machine = CatchUp(GENESIS, first, CHECKS, LIMITS)
+        self.machine = BlockSync(GENESIS, first, CHECKS, LIMITS)
         self.now_ms = 0
         self.chains: dict[Address, list[Link]] = {}
         self.silent: set[Address] = set()
         self.blamed: list[tuple[Address, str]] = []
         self.applied: list[Link] = []
-        self.asked: list[Ask] = []
+        self.asked: list[RequestBlocks] = []
         self.truth: list[Link] = []
 
     def announce(self, peer: Address, links: list[Link]) -> None:
@@ -126,15 +128,15 @@ class World:
         waiting = list(effects)
         while waiting:
             effect = waiting.pop(0)
-            if isinstance(effect, Ask):
+            if isinstance(effect, RequestBlocks):
                 self.asked.append(effect)
                 waiting += self.answer(effect)
-            elif isinstance(effect, Apply):
+            elif isinstance(effect, ApplyBlock):
                 waiting += self.apply(effect)
             else:
                 self.blamed.append((effect.peer, effect.reason))
 
-    def answer(self, ask: Ask) -> list[SyncEffect]:
+    def answer(self, ask: RequestBlocks) -> list[SyncEffect]:
         if ask.peer in self.silent:
             return []
         first, count = ask.request.first, ask.request.count
@@ -142,7 +144,7 @@ class World:
         blocks = Blocks(ask.request.request_id, tuple(link.pair for link in links))
         return self.machine.on_blocks(ask.peer, blocks, self.now_ms)
 
-    def apply(self, effect: Apply) -> list[SyncEffect]:
+    def apply(self, effect: ApplyBlock) -> list[SyncEffect]:
         block = effect.certified.block
         if not body_matches(block):
             return self.machine.on_apply_failed("forged body", self.now_ms)
@@ -178,14 +180,14 @@ def world(links: list[Link]) -> World:
     return made
 
 
-def test_nothing_is_asked_while_nobody_is_ahead(world: World) -> None:
+def test_no_blocks_are_requested_when_no_peer_is_ahead(world: World) -> None:
     world.announce(PEERS[0], [])
     world.wait(60_000)
     assert world.asked == []
     assert world.machine.deadline_ms() is None
 
 
-def test_a_peer_that_is_ahead_for_long_is_asked_and_its_blocks_applied_in_order(
+def test_blocks_are_synced_in_order_after_the_grace_period(
     world: World, links: list[Link]
 ) -> None:
     world.announce(PEERS[0], links)
@@ -196,7 +198,9 @@ def test_a_peer_that_is_ahead_for_long_is_asked_and_its_blocks_applied_in_order(
     assert not world.machine.is_active
 
 
-def test_consensus_that_keeps_up_is_left_alone(world: World, links: list[Link]) -> None:
+def test_sync_does_not_start_while_consensus_keeps_up(
+    world: World, links: list[Link]
+) -> None:
     """In normal operation, some peer is often one block ahead for a moment."""
     for link in links[:10]:
         world.announce(PEERS[0], links[: link.header.number])
@@ -206,21 +210,23 @@ def test_consensus_that_keeps_up_is_left_alone(world: World, links: list[Link]) 
     assert world.asked == []
 
 
-def test_ranges_are_asked_of_several_peers_at_once(world: World) -> None:
-    world.truth = long = chain(MAX_BLOCKS_PER_ANSWER + 5)
+def test_block_ranges_are_requested_from_several_peers_in_parallel(
+    world: World,
+) -> None:
+    world.truth = long = chain(MAX_BLOCKS_PER_RESPONSE + 5)
     world.silent = set(PEERS)
     for peer in PEERS[:3]:
         world.announce(peer, long)
     world.wait(LIMITS.grace_ms)
     asked = [(a.request.first, a.request.count) for a in world.asked]
-    assert asked == [(1, MAX_BLOCKS_PER_ANSWER), (MAX_BLOCKS_PER_ANSWER + 1, 5)]
+    assert asked == [(1, MAX_BLOCKS_PER_RESPONSE), (MAX_BLOCKS_PER_RESPONSE + 1, 5)]
     assert world.asked[0].peer != world.asked[1].peer
 
 
-def test_requests_and_buffers_stay_within_their_limits(
+def test_in_flight_requests_and_buffered_blocks_are_bounded(
     world: World, links: list[Link], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(catch_up, "MAX_BLOCKS_PER_ANSWER", 2)
+    monkeypatch.setattr(catch_up, "MAX_BLOCKS_PER_RESPONSE", 2)
     monkeypatch.setattr(catch_up, "MAX_BUFFERED_BLOCKS", 6)
     world.silent = set(PEERS)
     for peer in PEERS:
@@ -233,7 +239,7 @@ def test_requests_and_buffers_stay_within_their_limits(
     assert len(world.asked) == 4
 
 
-def test_a_silent_peer_is_replaced_without_a_penalty(
+def test_unresponsive_sync_peer_is_replaced_without_penalty(
     world: World, links: list[Link]
 ) -> None:
     world.silent = {PEERS[0]}
@@ -245,7 +251,7 @@ def test_a_silent_peer_is_replaced_without_a_penalty(
     assert world.applied == links
 
 
-def test_a_request_is_overdue_also_when_another_event_came_first(
+def test_request_times_out_even_if_a_status_arrives_at_the_deadline(
     world: World, links: list[Link]
 ) -> None:
     """A status that arrives exactly at the deadline must not hide the timeout."""
@@ -261,7 +267,9 @@ def test_a_request_is_overdue_also_when_another_event_came_first(
     assert world.height == len(links)
 
 
-def test_a_peer_that_goes_away_is_replaced(world: World, links: list[Link]) -> None:
+def test_sync_switches_to_another_peer_after_disconnect(
+    world: World, links: list[Link]
+) -> None:
     world.silent = {PEERS[0]}
     world.announce(PEERS[0], links)
     world.wait(LIMITS.grace_ms)
@@ -271,14 +279,14 @@ def test_a_peer_that_goes_away_is_replaced(world: World, links: list[Link]) -> N
     assert world.applied == links
 
 
-def test_claims_without_blocks_count_for_nothing(
+def test_claimed_height_without_blocks_does_not_raise_sync_target(
     world: World, links: list[Link]
 ) -> None:
     world.chains[PEERS[0]] = []
     world.perform(world.machine.on_status(PEERS[0], 10**18, 0))
     world.wait(LIMITS.grace_ms)
     assert world.blamed == []
-    assert world.machine.lacks_next(PEERS[0])
+    assert world.machine.lacks_next_block(PEERS[0])
     assert world.machine.target == 0
     world.announce(PEERS[1], links)
     world.wait(world.now_ms + LIMITS.grace_ms)
@@ -316,7 +324,7 @@ def lies(links: list[Link]) -> dict[str, list[Link]]:
 
 
 @pytest.mark.parametrize("name", list(lies(chain(12))))
-def test_a_lying_peer_is_blamed_and_the_truth_comes_from_another(
+def test_peer_serving_invalid_block_is_penalized_and_replaced(
     world: World, links: list[Link], name: str
 ) -> None:
     world.announce(PEERS[0], lies(links)[name])
@@ -329,7 +337,9 @@ def test_a_lying_peer_is_blamed_and_the_truth_comes_from_another(
     assert [peer for peer, _ in world.blamed] == [PEERS[0]]
 
 
-def test_nothing_more_of_a_liar_is_used(world: World, links: list[Link]) -> None:
+def test_buffered_blocks_from_a_penalized_peer_are_discarded(
+    world: World, links: list[Link]
+) -> None:
     told = lies(links)["too few seals"]
     world.announce(PEERS[0], told)
     world.wait(LIMITS.grace_ms)
@@ -337,7 +347,7 @@ def test_nothing_more_of_a_liar_is_used(world: World, links: list[Link]) -> None
     assert world.machine._buffer == {}
 
 
-def test_each_block_is_checked_against_the_set_its_parent_gave(world: World) -> None:
+def test_sync_verifies_blocks_across_a_validator_set_change(world: World) -> None:
     world.truth = changing = chain(12, change_at=6)
     world.announce(PEERS[0], changing)
     world.wait(LIMITS.grace_ms)
@@ -345,7 +355,7 @@ def test_each_block_is_checked_against_the_set_its_parent_gave(world: World) -> 
     assert world.machine.validators == set_of(LATER)
 
 
-def test_seals_of_a_former_set_are_refused(world: World) -> None:
+def test_block_sealed_by_former_validator_set_is_rejected(world: World) -> None:
     world.truth = changing = chain(12, change_at=6)
     stale = seal(7, changing[6].header.digest, FIRST[:3])
     world.announce(PEERS[0], lie(changing, 6, changing[6].block, stale))
@@ -354,7 +364,7 @@ def test_seals_of_a_former_set_are_refused(world: World) -> None:
     assert len(world.blamed) == 1
 
 
-def test_a_peer_that_failed_rests_longer_each_time(world: World) -> None:
+def test_retry_backoff_for_a_failing_peer_grows(world: World) -> None:
     world.chains[PEERS[0]] = []
     asked_at = []
     for now_ms in range(0, 20_000, 100):
@@ -369,7 +379,9 @@ def test_a_peer_that_failed_rests_longer_each_time(world: World) -> None:
     assert waits[-1] >= 2 * waits[0]
 
 
-def test_unasked_and_late_answers_are_ignored(world: World, links: list[Link]) -> None:
+def test_unsolicited_and_late_responses_are_ignored(
+    world: World, links: list[Link]
+) -> None:
     world.silent = {PEERS[0]}
     world.announce(PEERS[0], links)
     stray = Blocks(99, (links[0].pair,))
@@ -383,7 +395,7 @@ def test_unasked_and_late_answers_are_ignored(world: World, links: list[Link]) -
     assert world.height == 0
 
 
-def test_a_late_answer_is_none_to_the_question_after_it(
+def test_late_response_does_not_satisfy_a_newer_request(
     world: World, links: list[Link]
 ) -> None:
     world.silent = {PEERS[0]}
@@ -396,7 +408,9 @@ def test_a_late_answer_is_none_to_the_question_after_it(
     assert world.machine.on_blocks(PEERS[0], late, world.now_ms) == []
 
 
-def test_more_blocks_than_asked_are_cut_off(world: World, links: list[Link]) -> None:
+def test_blocks_beyond_the_requested_count_are_ignored(
+    world: World, links: list[Link]
+) -> None:
     world.silent = {PEERS[0]}
     world.announce(PEERS[0], links[:3])
     world.wait(LIMITS.grace_ms)
@@ -406,7 +420,7 @@ def test_more_blocks_than_asked_are_cut_off(world: World, links: list[Link]) -> 
     assert world.height == 3
 
 
-def test_the_number_of_peers_is_bounded(
+def test_number_of_tracked_sync_peers_is_bounded(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(catch_up, "MAX_PEERS", 2)
@@ -416,7 +430,7 @@ def test_the_number_of_peers_is_bounded(
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_any_mix_of_peers_with_one_honest_ends_at_the_head(
+def test_sync_reaches_the_head_with_at_least_one_honest_peer(
     links: list[Link], seed: int
 ) -> None:
     rng = random.Random(seed)
@@ -435,8 +449,8 @@ def test_any_mix_of_peers_with_one_honest_ends_at_the_head(
     assert PEERS[-1] not in [peer for peer, _ in world.blamed]
 
 
-def test_effects_are_the_only_outcome(world: World) -> None:
-    kinds = {Ask, Apply, Blame}
+def test_peer_status_yields_only_known_effect_types(world: World) -> None:
+    kinds = {RequestBlocks, ApplyBlock, PenalizePeer}
     effects = world.machine.on_status(PEERS[0], 1, 0)
     assert all(type(effect) in kinds for effect in effects)
 
@@ -449,7 +463,7 @@ FIRST_LINK, SECOND_LINK = chain(2)
 def refusal(block: bytes, certificate: bytes) -> str:
     """Return why the block is rejected as a child of the genesis block."""
     with pytest.raises(BlockRefused) as refused:
-        verify(block, certificate, GENESIS, set_of(FIRST), CHECKS)
+        verify_certified_block(block, certificate, GENESIS, set_of(FIRST), CHECKS)
     return str(refused.value)
 
 
@@ -459,13 +473,13 @@ def sealed(link: Link, **fields: object) -> bytes:
     return replace(true, **fields).encode()  # type: ignore[arg-type]
 
 
-def test_the_truth_is_accepted() -> None:
-    found = verify(*FIRST_LINK.pair, GENESIS, set_of(FIRST), CHECKS)
+def test_valid_block_and_certificate_pass_verification() -> None:
+    found = verify_certified_block(*FIRST_LINK.pair, GENESIS, set_of(FIRST), CHECKS)
     assert found.block.encode() == FIRST_LINK.block
     assert body_matches(found.block)
 
 
-def test_the_seals_are_of_exactly_this_block() -> None:
+def test_certificate_for_another_block_is_rejected() -> None:
     header = replace(FIRST_LINK.header, timestamp=FIRST_LINK.header.timestamp + 1)
     forged = Block(header, Block.decode(FIRST_LINK.block).transactions).encode()
     true = FIRST_LINK.certificate
@@ -474,12 +488,12 @@ def test_the_seals_are_of_exactly_this_block() -> None:
     assert refusal(forged, relabelled).startswith("sealed by")
 
 
-def test_the_certificate_is_of_exactly_this_height() -> None:
+def test_certificate_for_another_height_is_rejected() -> None:
     assert "another height" in refusal(FIRST_LINK.block, SECOND_LINK.certificate)
     assert "another height" in refusal(FIRST_LINK.block, sealed(FIRST_LINK, height=2))
 
 
-def test_a_quorum_of_the_right_set_sealed_it() -> None:
+def test_certificate_needs_quorum_of_distinct_current_validators() -> None:
     digest = FIRST_LINK.header.digest
     few = seal(1, digest, FIRST[:2])
     assert refusal(FIRST_LINK.block, few).startswith("no quorum: only 2 seals")
@@ -490,11 +504,11 @@ def test_a_quorum_of_the_right_set_sealed_it() -> None:
     assert "sealed twice" in refusal(FIRST_LINK.block, twice)
 
 
-def test_it_follows_the_parent() -> None:
+def test_block_that_does_not_follow_its_parent_is_rejected() -> None:
     assert refusal(*SECOND_LINK.pair) != ""
 
 
-def test_another_body_does_not_match() -> None:
+def test_body_that_does_not_match_the_header_is_detected() -> None:
     block = Block.decode(FIRST_LINK.block)
     assert not body_matches(Block(block.header, ()))
 
@@ -506,13 +520,13 @@ def test_a_peer_is_not_asked_for_blocks_that_it_has_pruned(
     world.announce(PEERS[0], links)
     world.wait(60_000)
     assert not world.asked
-    assert world.machine.lacks_next(PEERS[0])
+    assert world.machine.lacks_next_block(PEERS[0])
     world.announce(PEERS[1], links[:10])
     world.wait(120_000)
     assert (world.applied, world.blamed) == (links, [])
 
 
-def test_a_validator_is_asked_first_among_any_number_of_followers(
+def test_sync_prefers_a_validator_over_followers(
     world: World, links: list[Link]
 ) -> None:
     followers = [Address(n.to_bytes(20, "big")) for n in range(MAX_PEERS + 1)]

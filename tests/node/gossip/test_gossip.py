@@ -7,15 +7,15 @@ from collections.abc import Iterable, Sequence
 
 from chandlery.node.gossip.gossip import (
     MAX_BACKLOG,
+    MAX_CONCURRENT_FETCHES,
     MAX_RELAY_PENDING,
     MAX_REQUEST_HASHES,
-    MAX_WANTS,
-    REPAIR_STEP,
-    Fetcher,
+    REPAIR_CHUNK_SIZE,
     Gossip,
     GossipLimits,
-    Outgoing,
-    Seen,
+    OutgoingMessage,
+    SeenCache,
+    TransactionFetcher,
 )
 from chandlery.node.gossip.messages import (
     MAX_BATCH_BYTES,
@@ -110,7 +110,7 @@ class GossipMesh:
         tx_hash = keccak256(raw)
         return [at for at, n in enumerate(self.nodes) if tx_hash in n.pool.held]
 
-    def _deliver(self, sender: int, outgoing: list[Outgoing]) -> None:
+    def _deliver(self, sender: int, outgoing: list[OutgoingMessage]) -> None:
         queue = deque(outgoing)
         origin = self.nodes[sender].address
         while queue:
@@ -121,7 +121,7 @@ class GossipMesh:
                     continue
                 assert isinstance(item.message, TransactionBatch)
                 node.copies += len(item.message.transactions)
-                news = node.gossip.screen(origin, item.message.transactions)
+                news = node.gossip.filter_unseen(origin, item.message.transactions)
                 node.admit(news, origin, self.at_ms)
 
 
@@ -133,7 +133,7 @@ def raws(count: int, prefix: bytes = b"tx") -> list[bytes]:
     return [prefix + b"%d" % n for n in range(count)]
 
 
-def test_a_local_transaction_reaches_everyone_in_exactly_one_copy_each() -> None:
+def test_local_transaction_reaches_every_peer_exactly_once() -> None:
     mesh = GossipMesh(4)
     mesh.link_all()
     mesh.submit(0, *raws(10))
@@ -143,7 +143,7 @@ def test_a_local_transaction_reaches_everyone_in_exactly_one_copy_each() -> None
     assert [node.copies for node in mesh.nodes] == [0, 10, 10, 10]
 
 
-def test_transactions_that_were_included_in_time_are_never_repeated() -> None:
+def test_promptly_included_transactions_are_not_relayed_again() -> None:
     mesh = GossipMesh(4)
     mesh.link_all()
     mesh.submit(0, *raws(10))
@@ -154,7 +154,7 @@ def test_transactions_that_were_included_in_time_are_never_repeated() -> None:
     assert [node.copies for node in mesh.nodes] == [0, 10, 10, 10]
 
 
-def test_nobody_is_woken_to_relay_what_has_left_the_pool() -> None:
+def test_transactions_that_left_the_pool_are_not_scheduled_for_relay() -> None:
     pool = ListPool()
     gossip = Gossip(pool)
     gossip.on_connected(PEER, 0)
@@ -164,11 +164,11 @@ def test_nobody_is_woken_to_relay_what_has_left_the_pool() -> None:
         gossip.on_admitted([(keccak256(raw), raw)], PEER, at_ms)
     assert gossip.tick(300) == []
     assert gossip.deadline_ms() == 2_100
-    assert gossip.tick(2_100) == [Outgoing(OTHER, TransactionBatch((b"waits",)))]
+    assert gossip.tick(2_100) == [OutgoingMessage(OTHER, TransactionBatch((b"waits",)))]
     assert (gossip.deadline_ms(), gossip.relay_count) == (None, 0)
 
 
-def test_a_batch_leaves_when_its_first_has_waited_or_when_it_is_full() -> None:
+def test_batch_is_sent_when_full_or_after_flush_delay() -> None:
     pool = ListPool()
     gossip = Gossip(pool, GossipLimits(flush_ms=5, flush_count=3))
     gossip.on_connected(PEER, 0)
@@ -185,11 +185,11 @@ def test_a_batch_leaves_when_its_first_has_waited_or_when_it_is_full() -> None:
     assert len(gossip.tick(200)) == 1
 
 
-def test_what_a_block_is_about_to_name_leaves_before_its_time() -> None:
+def test_hurry_sends_pending_batch_before_flush_delay() -> None:
     gossip = Gossip(ListPool(), GossipLimits(flush_ms=5))
     gossip.on_connected(PEER, 0)
     gossip.on_admitted([(ZERO_HASH, b"a")], None, 1)
-    gossip.hurry()
+    gossip.flush_now()
     (sent,) = gossip.tick(1)
     assert sent.message == TransactionBatch((b"a",))
     gossip.on_admitted([(ZERO_HASH, b"b")], None, 2)
@@ -209,7 +209,7 @@ def test_a_batch_too_large_for_one_message_is_split() -> None:
     assert [len(part) for part in parts] == [2, 1]
 
 
-def test_nothing_goes_back_to_where_it_came_from() -> None:
+def test_transaction_is_not_relayed_back_to_its_sender() -> None:
     pool = ListPool()
     gossip = Gossip(pool, GossipLimits(relay_after_ms=100))
     gossip.on_connected(PEER, 0)
@@ -222,27 +222,27 @@ def test_nothing_goes_back_to_where_it_came_from() -> None:
     ]
 
 
-def test_a_duplicate_is_screened_and_teaches_who_has_it() -> None:
+def test_duplicate_is_filtered_and_not_relayed_to_its_sender() -> None:
     pool = ListPool()
     gossip = Gossip(pool, GossipLimits(relay_after_ms=100))
     gossip.on_connected(PEER, 0)
     gossip.on_connected(OTHER, 0)
-    assert gossip.screen(PEER, [b"a", b"b"]) == [b"a", b"b"]
+    assert gossip.filter_unseen(PEER, [b"a", b"b"]) == [b"a", b"b"]
     pool.put(b"a")
     gossip.on_admitted([(keccak256(b"a"), b"a")], PEER, 0)
-    assert gossip.screen(OTHER, [b"a", b"b"]) == [b"b"]
+    assert gossip.filter_unseen(OTHER, [b"a", b"b"]) == [b"b"]
     assert [item for at in range(0, 3_000, 50) for item in gossip.tick(at)] == []
 
 
-def test_what_was_pushed_is_recognised_when_somebody_sends_it_back() -> None:
+def test_echo_of_own_broadcast_transaction_is_filtered() -> None:
     gossip = Gossip(ListPool())
     gossip.on_connected(PEER, 0)
     gossip.on_admitted([(ZERO_HASH, b"a")], None, 0)
     gossip.tick(10)
-    assert gossip.screen(PEER, [b"a"]) == []
+    assert gossip.filter_unseen(PEER, [b"a"]) == []
 
 
-def test_repair_sends_nothing_twice_to_one_peer() -> None:
+def test_repair_never_sends_a_transaction_twice_to_one_peer() -> None:
     pool = ListPool()
     gossip = Gossip(pool, GossipLimits(relay_after_ms=100, repair_interval_ms=10))
     gossip.on_connected(PEER, 0)
@@ -254,7 +254,7 @@ def test_repair_sends_nothing_twice_to_one_peer() -> None:
     assert [item.peer for item in sent] == [OTHER]
 
 
-def test_without_a_full_mesh_repair_carries_transactions_on() -> None:
+def test_repair_spreads_transactions_across_a_partial_mesh() -> None:
     mesh = GossipMesh(4)
     mesh.link((0, 1), (1, 2), (2, 3))
     mesh.submit(0, *raws(5))
@@ -265,7 +265,7 @@ def test_without_a_full_mesh_repair_carries_transactions_on() -> None:
         assert mesh.holders(raw) == [0, 1, 2, 3]
 
 
-def test_who_has_no_link_with_the_origin_is_sent_it_at_once() -> None:
+def test_transaction_is_relayed_immediately_to_peer_unlinked_to_origin() -> None:
     mesh = GossipMesh(4)
     mesh.link((0, 1), (0, 2), (1, 2), (1, 3), (2, 3))
     first, last = mesh.nodes[0].address, mesh.nodes[3].address
@@ -277,7 +277,7 @@ def test_who_has_no_link_with_the_origin_is_sent_it_at_once() -> None:
     assert sum(node.copies for node in mesh.nodes) <= 5 * 5
 
 
-def test_a_peer_that_reconnects_is_sent_what_it_lacks() -> None:
+def test_reconnected_peer_is_sent_missing_transactions() -> None:
     mesh = GossipMesh(3)
     mesh.link_all()
     mesh.cut(0, 2)
@@ -292,7 +292,7 @@ def test_a_peer_that_reconnects_is_sent_what_it_lacks() -> None:
         assert mesh.holders(raw) == [0, 1, 2]
 
 
-def test_repair_is_paced_and_bounded() -> None:
+def test_repair_is_limited_by_transaction_count_per_interval() -> None:
     pool = ListPool()
     for raw in raws(25):
         pool.put(raw)
@@ -305,21 +305,23 @@ def test_repair_is_paced_and_bounded() -> None:
     assert sizes == [(0, 10), (100, 10), (200, 5)]
 
 
-def test_repair_is_bounded_by_bytes_too() -> None:
+def test_repair_is_limited_by_bytes_per_interval() -> None:
     pool = ListPool()
-    for n in range(3 * REPAIR_STEP):
+    for n in range(3 * REPAIR_CHUNK_SIZE):
         pool.put(bytes([n]) * 1_000)
-    limits = GossipLimits(repair_bytes=REPAIR_STEP * 1_000, repair_interval_ms=100)
+    limits = GossipLimits(
+        repair_bytes=REPAIR_CHUNK_SIZE * 1_000, repair_interval_ms=100
+    )
     gossip = Gossip(pool, limits)
     gossip.on_connected(PEER, 0)
     counts = [
         sum(len(s.message.transactions) for s in gossip.tick(at_ms))
         for at_ms in (0, 100, 200, 300)
     ]
-    assert counts == [REPAIR_STEP] * 3 + [0]
+    assert counts == [REPAIR_CHUNK_SIZE] * 3 + [0]
 
 
-def test_repair_skips_what_was_included_meanwhile() -> None:
+def test_repair_skips_transactions_that_left_the_pool() -> None:
     pool = ListPool()
     for raw in raws(4):
         pool.put(raw)
@@ -345,7 +347,7 @@ def test_a_busy_node_relays_nothing_until_its_pool_has_shrunk() -> None:
     assert mesh.nodes[1].gossip.relay_count == 0
 
 
-def test_what_waits_to_be_relayed_is_bounded() -> None:
+def test_pending_relay_queue_is_bounded() -> None:
     pool = ListPool()
     gossip = Gossip(pool, GossipLimits())
     for first in range(0, MAX_RELAY_PENDING + 3_000, 1_000):
@@ -355,7 +357,7 @@ def test_what_waits_to_be_relayed_is_bounded() -> None:
     assert gossip.relay_count > MAX_RELAY_PENDING - 1_000
 
 
-def test_a_peer_whose_pool_stays_much_smaller_is_sent_ours_again() -> None:
+def test_pool_is_resent_to_peer_whose_pool_stays_much_smaller() -> None:
     pool = ListPool()
     for raw in raws(4):
         pool.put(raw)
@@ -377,22 +379,24 @@ def test_a_peer_whose_pool_stays_much_smaller_is_sent_ours_again() -> None:
     assert gossip.tick(6_000) == []
 
 
-def test_an_answer_holds_what_is_there_within_the_limit_of_bytes() -> None:
+def test_transactions_response_is_truncated_to_byte_limit() -> None:
     pool, fitting = ListPool(), MAX_BATCH_BYTES // MAX_TRANSACTION_BYTES
     *pooled, proposed = [bytes([n]) * MAX_TRANSACTION_BYTES for n in range(fitting + 1)]
     for raw in pooled:
         pool.put(raw)
     gossip = Gossip(pool)
     hashes = tuple(map(keccak256, pooled))
-    answer = gossip.answer(GetTransactions(7, (keccak256(b"absent"), *hashes)), {})
+    answer = gossip.response_for(
+        GetTransactions(7, (keccak256(b"absent"), *hashes)), {}
+    )
     assert answer.request_id == 7
     assert answer.transactions == tuple(pooled)
     body = {keccak256(proposed): proposed}
-    answer = gossip.answer(GetTransactions(8, (*body, *hashes)), body)
+    answer = gossip.response_for(GetTransactions(8, (*body, *hashes)), body)
     assert answer.transactions == (proposed, *pooled[:-1])
 
 
-def test_a_peer_that_came_back_is_a_new_one() -> None:
+def test_restarted_peer_is_sent_transactions_again() -> None:
     mesh = GossipMesh(2)
     mesh.link_all()
     mesh.submit(0, b"tx0")
@@ -405,7 +409,7 @@ def test_a_peer_that_came_back_is_a_new_one() -> None:
     assert mesh.holders(b"tx0") == [0, 1]
 
 
-def test_a_newcomer_is_not_taken_for_the_peer_whose_place_it_has() -> None:
+def test_new_peer_does_not_inherit_seen_marks_of_reused_slot() -> None:
     """This holds even beyond the oldest transactions, which it is
     offered immediately.
     """
@@ -420,7 +424,7 @@ def test_a_newcomer_is_not_taken_for_the_peer_whose_place_it_has() -> None:
     assert mesh.holders(raws[0]) == mesh.holders(raws[-1]) == [0, 1, 2]
 
 
-def test_peers_come_and_go_without_a_look_at_what_is_final() -> None:
+def test_reconnect_clears_seen_marks_only_for_pooled_transactions() -> None:
     mesh = GossipMesh(2)
     mesh.link_all()
     mesh.submit(0, b"final", b"waits")
@@ -430,45 +434,45 @@ def test_peers_come_and_go_without_a_look_at_what_is_final() -> None:
     mesh.cut(0, 1)
     mesh.link((0, 1))
     seen = mesh.nodes[0].gossip._seen
-    assert (seen.mask(b"final"), seen.mask(b"waits")) == (1, 0)
+    assert (seen.peer_mask(b"final"), seen.peer_mask(b"waits")) == (1, 0)
 
 
 # These tests cover the bounded record of which peers have which transactions.
 
 
-def test_marks_accumulate_over_both_generations() -> None:
-    seen = Seen(2, 1_000)
-    seen.mark([b"a", b"b"], 1)
-    seen.mark([b"c"], 1)  # a and b are the old generation now
-    seen.mark([b"a"], 2)
-    assert seen.mask(b"a") == 3
-    assert seen.mask(b"b") == 1
-    assert seen.screen([b"a", b"c", b"x"], 4) == [b"x"]
-    assert seen.mask(b"a") == 7
-    assert seen.mask(b"c") == 5
-    assert seen.mask(b"x") == 0
+def test_seen_cache_merges_peer_marks_across_generations() -> None:
+    seen = SeenCache(2, 1_000)
+    seen.mark_seen([b"a", b"b"], 1)
+    seen.mark_seen([b"c"], 1)  # a and b are the old generation now
+    seen.mark_seen([b"a"], 2)
+    assert seen.peer_mask(b"a") == 3
+    assert seen.peer_mask(b"b") == 1
+    assert seen.filter_unseen([b"a", b"c", b"x"], 4) == [b"x"]
+    assert seen.peer_mask(b"a") == 7
+    assert seen.peer_mask(b"c") == 5
+    assert seen.peer_mask(b"x") == 0
 
 
-def test_memory_is_bounded_by_count_and_by_bytes() -> None:
-    seen = Seen(10, 1_000)
+def test_seen_cache_is_bounded_by_count_and_bytes() -> None:
+    seen = SeenCache(10, 1_000)
     for n in range(1_000):
-        seen.mark([b"%d" % n], 1)
+        seen.mark_seen([b"%d" % n], 1)
         assert len(seen) <= 20
-    assert seen.mask(b"999") == 1
-    assert seen.mask(b"900") == 0
+    assert seen.peer_mask(b"999") == 1
+    assert seen.peer_mask(b"900") == 0
     for n in range(100):
-        seen.mark([bytes([n]) * 400], 1)
+        seen.mark_seen([bytes([n]) * 400], 1)
     assert len(seen) <= 4
 
 
-def test_the_bit_of_a_peer_that_left_means_nobody() -> None:
-    seen = Seen(1, 1_000)
-    seen.mark([b"a"], 3)
-    seen.mark([b"b"], 1)
-    seen.clear([b"a", b"b", b"x"], 1)
-    assert seen.mask(b"a") == 2
-    assert seen.mask(b"b") == 0
-    assert seen.screen([b"a", b"b", b"x"], 0) == [b"x"]
+def test_seen_cache_clear_removes_only_the_given_peer_bit() -> None:
+    seen = SeenCache(1, 1_000)
+    seen.mark_seen([b"a"], 3)
+    seen.mark_seen([b"b"], 1)
+    seen.clear_peers([b"a", b"b", b"x"], 1)
+    assert seen.peer_mask(b"a") == 2
+    assert seen.peer_mask(b"b") == 0
+    assert seen.filter_unseen([b"a", b"b", b"x"], 0) == [b"x"]
 
 
 # These tests cover fetching the transactions of proposed blocks.
@@ -479,55 +483,55 @@ BLOCK = keccak256(b"block")
 HASHES = [keccak256(b"%d" % n) for n in range(5)]
 
 
-def asked(outgoing: list[Outgoing]) -> tuple[Address, int, tuple[Hash32, ...]]:
+def asked(outgoing: list[OutgoingMessage]) -> tuple[Address, int, tuple[Hash32, ...]]:
     (one,) = outgoing
     assert one.peer is not None
     assert isinstance(one.message, GetTransactions)
     return one.peer, one.message.request_id, one.message.hashes
 
 
-def fetcher() -> Fetcher:
-    return Fetcher(GossipLimits(request_timeout_ms=100))
+def fetcher() -> TransactionFetcher:
+    return TransactionFetcher(GossipLimits(request_timeout_ms=100))
 
 
-def test_the_proposer_is_asked_first_and_completes_the_block() -> None:
+def test_missing_transactions_are_requested_from_the_proposer_first() -> None:
     fetch = fetcher()
-    peer, request_id, hashes = asked(fetch.want(BLOCK, HASHES, B, 0))
+    peer, request_id, hashes = asked(fetch.start_fetch(BLOCK, HASHES, B, 0))
     assert (peer, list(hashes)) == (B, HASHES)
-    assert fetch.on_answer(B, request_id, HASHES, 10, PEERS) == ([BLOCK], [])
+    assert fetch.on_response(B, request_id, HASHES, 10, PEERS) == ([BLOCK], [])
     assert len(fetch) == 0
     assert fetch.deadline_ms() is None
 
 
-def test_a_block_is_asked_for_once() -> None:
+def test_fetch_for_the_same_block_is_requested_only_once() -> None:
     fetch = fetcher()
-    fetch.want(BLOCK, HASHES, B, 0)
-    assert fetch.want(BLOCK, HASHES, C, 0) == []
-    assert fetch.want(keccak256(b"whole"), [], B, 0) == []
+    fetch.start_fetch(BLOCK, HASHES, B, 0)
+    assert fetch.start_fetch(BLOCK, HASHES, C, 0) == []
+    assert fetch.start_fetch(keccak256(b"whole"), [], B, 0) == []
     assert len(fetch) == 1
 
 
-def test_who_answers_in_part_is_asked_for_the_rest_at_once() -> None:
+def test_partial_response_triggers_request_for_remaining_transactions() -> None:
     fetch = fetcher()
-    _, request_id, _ = asked(fetch.want(BLOCK, HASHES, B, 0))
-    complete, more = fetch.on_answer(B, request_id, HASHES[:3], 10, PEERS)
+    _, request_id, _ = asked(fetch.start_fetch(BLOCK, HASHES, B, 0))
+    complete, more = fetch.on_response(B, request_id, HASHES[:3], 10, PEERS)
     assert complete == []
     peer, _, hashes = asked(more)
     assert (peer, list(hashes)) == (B, HASHES[3:])
 
 
-def test_a_peer_that_lacks_the_first_transaction_is_not_asked_again_at_once() -> None:
+def test_fetch_switches_peer_when_first_transaction_is_missing() -> None:
     fetch = fetcher()
-    _, request_id, _ = asked(fetch.want(BLOCK, HASHES, B, 0))
-    _, more = fetch.on_answer(B, request_id, HASHES[-1:], 10, PEERS)
+    _, request_id, _ = asked(fetch.start_fetch(BLOCK, HASHES, B, 0))
+    _, more = fetch.on_response(B, request_id, HASHES[-1:], 10, PEERS)
     peer, _, hashes = asked(more)
     assert (peer, list(hashes)) == (A, HASHES[:-1])
 
 
-def test_who_has_nothing_or_stays_silent_makes_place_for_the_next() -> None:
+def test_fetch_tries_next_peer_after_empty_response_or_timeout() -> None:
     fetch = fetcher()
-    _, request_id, _ = asked(fetch.want(BLOCK, HASHES, B, 0))
-    _, more = fetch.on_answer(B, request_id, [], 10, PEERS)
+    _, request_id, _ = asked(fetch.start_fetch(BLOCK, HASHES, B, 0))
+    _, more = fetch.on_response(B, request_id, [], 10, PEERS)
     peer, _, _ = asked(more)
     assert peer == A
     assert fetch.deadline_ms() == 110
@@ -539,69 +543,69 @@ def test_who_has_nothing_or_stays_silent_makes_place_for_the_next() -> None:
     assert peer == A
 
 
-def test_empty_answers_of_all_do_not_spin() -> None:
+def test_fetch_waits_before_retrying_when_all_peers_respond_empty() -> None:
     fetch = fetcher()
-    sent = fetch.want(BLOCK, HASHES, B, 0)
+    sent = fetch.start_fetch(BLOCK, HASHES, B, 0)
     tried = []
     for _ in range(len(PEERS)):
         peer, request_id, _ = asked(sent)
         tried.append(peer)
-        _, sent = fetch.on_answer(peer, request_id, [], 1, PEERS)
+        _, sent = fetch.on_response(peer, request_id, [], 1, PEERS)
     assert sent == []
     assert sorted(tried) == PEERS
     assert fetch.deadline_ms() == 101
     asked(fetch.tick(101, PEERS))
 
 
-def test_answers_that_were_not_asked_for_are_not_expected() -> None:
+def test_fetcher_ignores_unsolicited_responses() -> None:
     fetch = fetcher()
-    _, request_id, _ = asked(fetch.want(BLOCK, HASHES, B, 0))
+    _, request_id, _ = asked(fetch.start_fetch(BLOCK, HASHES, B, 0))
     assert fetch.is_expected(B, request_id)
     assert not fetch.is_expected(A, request_id)
     assert not fetch.is_expected(B, request_id + 1)
     assert not fetch.is_expected(B, 0)
-    assert fetch.on_answer(A, request_id, HASHES, 10, PEERS) == ([], [])
+    assert fetch.on_response(A, request_id, HASHES, 10, PEERS) == ([], [])
     assert len(fetch) == 1
 
 
-def test_an_answer_from_far_away_counts_after_another_was_asked() -> None:
+def test_late_fetch_response_is_accepted_after_trying_another_peer() -> None:
     fetch = fetcher()
-    _, request_id, _ = asked(fetch.want(BLOCK, HASHES, B, 0))
+    _, request_id, _ = asked(fetch.start_fetch(BLOCK, HASHES, B, 0))
     asked(fetch.tick(100, PEERS))
     assert fetch.is_expected(B, request_id)
-    assert fetch.on_answer(B, request_id, HASHES, 300, PEERS) == ([BLOCK], [])
+    assert fetch.on_response(B, request_id, HASHES, 300, PEERS) == ([BLOCK], [])
 
 
-def test_what_gossip_brings_meanwhile_counts() -> None:
+def test_transactions_arriving_by_gossip_complete_a_pending_fetch() -> None:
     fetch = fetcher()
-    fetch.want(BLOCK, HASHES, B, 0)
+    fetch.start_fetch(BLOCK, HASHES, B, 0)
     other = keccak256(b"other block")
-    fetch.want(other, HASHES[:2], B, 0)
-    assert fetch.on_held(HASHES[:2]) == [other]
-    assert fetch.on_held(HASHES[2:]) == [BLOCK]
+    fetch.start_fetch(other, HASHES[:2], B, 0)
+    assert fetch.on_available(HASHES[:2]) == [other]
+    assert fetch.on_available(HASHES[2:]) == [BLOCK]
 
 
-def test_requests_and_wants_are_bounded() -> None:
+def test_fetch_request_size_and_pending_block_count_are_bounded() -> None:
     fetch = fetcher()
     many = [keccak256(b"many%d" % n) for n in range(MAX_REQUEST_HASHES + 1)]
-    _, _, hashes = asked(fetch.want(BLOCK, many, B, 0))
+    _, _, hashes = asked(fetch.start_fetch(BLOCK, many, B, 0))
     assert len(hashes) == MAX_REQUEST_HASHES
-    for n in range(MAX_WANTS):
-        fetch.want(keccak256(b"block%d" % n), HASHES, B, 0)
-    assert len(fetch) == MAX_WANTS
-    fetch.forget(keccak256(b"block0"))
-    assert len(fetch) == MAX_WANTS - 1
+    for n in range(MAX_CONCURRENT_FETCHES):
+        fetch.start_fetch(keccak256(b"block%d" % n), HASHES, B, 0)
+    assert len(fetch) == MAX_CONCURRENT_FETCHES
+    fetch.cancel_fetch(keccak256(b"block0"))
+    assert len(fetch) == MAX_CONCURRENT_FETCHES - 1
     fetch.clear()
     assert fetch.tick(1_000, PEERS) == []
 
 
-def test_what_waits_because_of_the_load_is_not_sent_again() -> None:
+def test_busy_node_does_not_resend_transactions() -> None:
     mesh = GossipMesh(2, GossipLimits(busy_count=1))
     mesh.link_all()
     here, there = mesh.nodes
     for raw, copies in ((b"first", 2), (b"second", 3)):
         mesh.submit(0, raw)
         mesh.advance(10)
-        here.gossip.send_again([keccak256(raw)])
+        here.gossip.rebroadcast([keccak256(raw)])
         mesh.advance(1_000)
         assert there.copies == copies

@@ -5,20 +5,20 @@ import pytest
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.gossip.records import (
-    AGAIN_MS,
     FORWARD_DELAY_MS,
-    KEPT_MS,
-    MAX_AHEAD_MS,
     MAX_ENDPOINTS,
-    MAX_OTHERS,
+    MAX_FUTURE_SKEW_MS,
+    MAX_NON_MEMBER_RECORDS,
     MAX_RECORD_BYTES,
+    RECORD_TTL_MS,
+    REFORWARD_INTERVAL_MS,
     AddressBook,
     NodeRecord,
     RecordKind,
+    canonical_ip,
+    decode_ip,
     decode_record,
-    ip_of,
-    is_location,
-    read_ip,
+    is_valid_location,
     sign_record,
 )
 from chandlery.node.primitives.keccak import keccak256
@@ -36,7 +36,7 @@ def record(kind: RecordKind = RecordKind.PUBLIC, location: str = URL) -> NodeRec
     return sign_record(KEY, DOMAIN, kind, 1_800_000_000_000, location)
 
 
-def test_the_signed_bytes_are_those_that_browsers_check() -> None:
+def test_record_signature_matches_the_format_browsers_verify() -> None:
     """Web pages compute the same bytes, so any change would make them reject
     all nodes.
     """
@@ -49,10 +49,12 @@ def test_the_signed_bytes_are_those_that_browsers_check() -> None:
     assert signature.hex().startswith("8a1f599c639f1976f8fce45f1c655cbbbd1a4355")
 
 
-def test_a_record_is_of_one_node_kind_date_place_and_chain() -> None:
+def test_record_signature_covers_every_field_and_the_chain() -> None:
     good = record()
-    assert good.is_signed(DOMAIN, VERIFIER)
-    assert not good.is_signed(SigningDomain(7_001, Hash32(b"\x23" * 32)), VERIFIER)
+    assert good.has_valid_signature(DOMAIN, VERIFIER)
+    assert not good.has_valid_signature(
+        SigningDomain(7_001, Hash32(b"\x23" * 32)), VERIFIER
+    )
     fields = (good.address, good.kind, good.at_ms, good.location, good.signature)
     others = (
         KEY.address[::-1],
@@ -63,10 +65,10 @@ def test_a_record_is_of_one_node_kind_date_place_and_chain() -> None:
     )
     for at, other in enumerate(others):
         changed = NodeRecord(*fields[:at], other, *fields[at + 1 :])  # type: ignore[arg-type]
-        assert not changed.is_signed(DOMAIN, VERIFIER), at
+        assert not changed.has_valid_signature(DOMAIN, VERIFIER), at
 
 
-def test_a_record_comes_back_as_it_was() -> None:
+def test_address_record_encoding_round_trips() -> None:
     longest = "a" * 63 + ".example:30301"
     for made in (
         record(),
@@ -85,8 +87,8 @@ def test_a_record_comes_back_as_it_was() -> None:
         "",
     ],
 )
-def test_peers_are_dialled_at_hosts_with_ports(text: str) -> None:
-    assert is_location(RecordKind.PEERS, text)
+def test_host_and_port_is_a_valid_peer_location(text: str) -> None:
+    assert is_valid_location(RecordKind.PEERS, text)
 
 
 @pytest.mark.parametrize(
@@ -105,8 +107,8 @@ def test_peers_are_dialled_at_hosts_with_ports(text: str) -> None:
         "ä.example:1",
     ],
 )
-def test_nothing_else_is_dialled(text: str) -> None:
-    assert not is_location(RecordKind.PEERS, text)
+def test_malformed_peer_location_is_rejected(text: str) -> None:
+    assert not is_valid_location(RecordKind.PEERS, text)
 
 
 @pytest.mark.parametrize(
@@ -121,8 +123,8 @@ def test_nothing_else_is_dialled(text: str) -> None:
         ("https://anna.example\n", False),
     ],
 )
-def test_a_page_may_put_a_url_into_its_policy(text: str, is_url: bool) -> None:
-    assert is_location(RecordKind.PUBLIC, text) == is_url
+def test_public_location_must_be_a_well_formed_url(text: str, is_url: bool) -> None:
+    assert is_valid_location(RecordKind.PUBLIC, text) == is_url
 
 
 @pytest.mark.parametrize(
@@ -136,10 +138,10 @@ def test_a_page_may_put_a_url_into_its_policy(text: str, is_url: bool) -> None:
         (RecordKind.PUBLIC, URL, False),
     ],
 )
-def test_what_only_this_machine_finds_is_known(
+def test_loopback_locations_are_recognized_as_local(
     kind: RecordKind, location: str, is_near: bool
 ) -> None:
-    assert record(kind, location).is_near == is_near
+    assert record(kind, location).is_local_only == is_near
 
 
 @pytest.mark.parametrize(
@@ -152,19 +154,19 @@ def test_what_only_this_machine_finds_is_known(
         ("", ""),
     ],
 )
-def test_an_address_is_told_in_one_form(seen: str, told: str) -> None:
+def test_observed_ip_address_must_be_in_canonical_form(seen: str, told: str) -> None:
     """Peers treat any other form as a protocol violation."""
-    assert ip_of(seen) == told
-    assert read_ip(told.encode()) == told
+    assert canonical_ip(seen) == told
+    assert decode_ip(told.encode()) == told
     if seen != told:
         with pytest.raises(ValueError, match="expected an IP address"):
-            read_ip(seen.encode())
+            decode_ip(seen.encode())
 
 
 @pytest.mark.parametrize("change", ["kind", "date", "place", "signature", "field"])
-def test_a_damaged_record_is_refused(change: str) -> None:
+def test_malformed_address_record_is_rejected(change: str) -> None:
     good = record()
-    fields: list[rlp.Item] = [
+    fields: list[rlp.RlpItem] = [
         *(good.address, b"\x02", rlp.from_int(good.at_ms), URL.encode(), good.signature)
     ]
     at, wrong = {
@@ -199,60 +201,64 @@ def book_of(*records: NodeRecord, members: tuple[Address, ...] = (A, B)) -> Addr
     return book
 
 
-def test_the_newest_record_counts() -> None:
+def test_address_book_keeps_only_the_newest_record() -> None:
     book = book_of(address_book_record(A))
-    assert not book.is_news(address_book_record(A), NOW)
-    assert not book.is_news(address_book_record(A, NOW - 1, "old:1"), NOW)
-    assert book.is_news(address_book_record(A, NOW + 1, "new:1"), NOW)
-    book.note(address_book_record(A, NOW + 1, "new:1"), None, 0)
+    assert not book.should_store(address_book_record(A), NOW)
+    assert not book.should_store(address_book_record(A, NOW - 1, "old:1"), NOW)
+    assert book.should_store(address_book_record(A, NOW + 1, "new:1"), NOW)
+    book.add_record(address_book_record(A, NOW + 1, "new:1"), None, 0)
     found = book.get(A, RecordKind.PEERS)
     assert found
     assert found.endpoints == ("new:1",)
 
 
-def test_a_date_from_the_future_hides_nothing() -> None:
+def test_future_dated_record_does_not_block_newer_records() -> None:
     """This covers new records and those accepted while the clocks were wrong."""
-    far = NOW + MAX_AHEAD_MS + 1
-    assert not book_of().is_news(address_book_record(A, far), NOW)
-    assert book_of().is_news(address_book_record(A, far - 1), NOW)
-    assert book_of(address_book_record(A, far)).is_news(address_book_record(A), NOW)
+    far = NOW + MAX_FUTURE_SKEW_MS + 1
+    assert not book_of().should_store(address_book_record(A, far), NOW)
+    assert book_of().should_store(address_book_record(A, far - 1), NOW)
+    assert book_of(address_book_record(A, far)).should_store(
+        address_book_record(A), NOW
+    )
 
 
-def test_members_are_remembered_for_good_and_others_for_a_day() -> None:
-    old = NOW - KEPT_MS - 1
+def test_member_records_never_expire_and_others_expire_after_a_day() -> None:
+    old = NOW - RECORD_TTL_MS - 1
     book = book_of(address_book_record(A, old), address_book_record(C, old))
     assert book.all(NOW) == [address_book_record(A, old)]
-    assert book.is_news(address_book_record(B, old), NOW)
-    assert not book_of().is_news(address_book_record(C, old), NOW)
+    assert book.should_store(address_book_record(B, old), NOW)
+    assert not book_of().should_store(address_book_record(C, old), NOW)
 
 
-def test_who_makes_many_keys_displaces_nobody() -> None:
-    others = [Address(n.to_bytes(20, "big")) for n in range(MAX_OTHERS)]
+def test_flood_of_new_keys_does_not_evict_existing_records() -> None:
+    others = [Address(n.to_bytes(20, "big")) for n in range(MAX_NON_MEMBER_RECORDS)]
     book = book_of(*map(address_book_record, others))
-    assert not book.is_news(address_book_record(C), NOW)
-    assert book.is_news(address_book_record(A), NOW)
-    assert book.is_news(address_book_record(others[0], NOW + 1), NOW)
+    assert not book.should_store(address_book_record(C), NOW)
+    assert book.should_store(address_book_record(A), NOW)
+    assert book.should_store(address_book_record(others[0], NOW + 1), NOW)
     # Once the old records expire, there is room again.
-    later = NOW + KEPT_MS + 1
-    assert book.is_news(address_book_record(C, later), later)
+    later = NOW + RECORD_TTL_MS + 1
+    assert book.should_store(address_book_record(C, later), later)
     assert len(book.all(later)) == 0
 
 
-def test_news_are_passed_on_once_to_all_but_their_source() -> None:
+def test_new_record_is_forwarded_once_after_a_delay() -> None:
     book = book_of()
-    book.note(address_book_record(A), C, 1_000)
+    book.add_record(address_book_record(A), C, 1_000)
     assert book.deadline_ms() == 1_000 + FORWARD_DELAY_MS
-    assert book.due(1_000 + FORWARD_DELAY_MS - 1) == []
-    assert book.due(1_000 + FORWARD_DELAY_MS) == [(address_book_record(A), C)]
-    assert book.due(10**9) == []
+    assert book.pop_due_records(1_000 + FORWARD_DELAY_MS - 1) == []
+    assert book.pop_due_records(1_000 + FORWARD_DELAY_MS) == [
+        (address_book_record(A), C)
+    ]
+    assert book.pop_due_records(10**9) == []
     assert book.deadline_ms() is None
 
 
-def test_a_node_that_signs_all_the_time_is_told_of_now_and_then() -> None:
+def test_forwarding_of_frequently_updated_record_is_rate_limited() -> None:
     book, told = book_of(), []
-    for now_ms in range(0, 10 * AGAIN_MS, 100):
-        book.note(address_book_record(A, NOW + now_ms), None, now_ms)
-        told += [found.at_ms - NOW for found, _ in book.due(now_ms)]
+    for now_ms in range(0, 10 * REFORWARD_INTERVAL_MS, 100):
+        book.add_record(address_book_record(A, NOW + now_ms), None, now_ms)
+        told += [found.at_ms - NOW for found, _ in book.pop_due_records(now_ms)]
     assert len(told) == 10
     assert told == sorted(told)
-    assert told[-1] > 9 * AGAIN_MS - 100
+    assert told[-1] > 9 * REFORWARD_INTERVAL_MS - 100

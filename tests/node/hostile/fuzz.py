@@ -115,7 +115,7 @@ def of_rpc(node: DevNode, runner: asyncio.Runner) -> Target:
         request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
         body = orjson.dumps([request] if data.ConsumeBool() else request)
         assert dispatcher.summarize(body).methods == [method]
-        answer = runner.get_loop().run_until_complete(dispatcher.answer(body)) or b""
+        answer = runner.get_loop().run_until_complete(dispatcher.handle(body)) or b""
         assert b'"code":%d' % INTERNAL_ERROR not in answer, body
 
     return one, [bytes([n]) * 64 for n in range(256)]

@@ -188,7 +188,7 @@ def parsers(node: DevNode) -> Iterator[Parser]:
     yield Parser("certificate", CommitCertificate.decode, rlp_shapes, [certificate])
     yield Parser("receipt", decode_receipt, rlp_shapes, [receipt])
     yield Parser("transaction", decode_transaction, rlp_shapes, transactions)
-    recover = node.chain.executor.recover
+    recover = node.chain.executor.recover_senders
     yield Parser("senders", lambda raw: recover([raw]), rlp_shapes, transactions)
     votes = [codec.encode_message(m) for m in MESSAGES if hasattr(m, "signed")]
     verifier = Secp256k1Verifier()
@@ -203,7 +203,7 @@ def parsers(node: DevNode) -> Iterator[Parser]:
         "frames", lambda d: list(decode(d, consensus())), msgpack_shapes, small
     )
     challenge = server().challenge(HELLO, 0).encode()
-    proof = proof_for(server()).header().encode()
+    proof = proof_for(server()).authorization_header().encode()
     yield Parser("hello", decode_hello, msgpack_shapes, [HELLO.encode()])
     yield Parser("challenge", decode_challenge, msgpack_shapes, [challenge])
     yield Parser(
@@ -254,7 +254,7 @@ async def feed_rpc(node: DevNode) -> None:
 async def ask(node: DevNode, name: str, body: bytes) -> None:
     """Assert that the response is valid JSON-RPC and not an internal error."""
     with limited(name, body):
-        answer = orjson.loads(await node.dispatcher.answer(body) or b"[]")
+        answer = orjson.loads(await node.dispatcher.handle(body) or b"[]")
         for each in answer if isinstance(answer, list) else [answer]:
             assert each.get("error", {}).get("code") != INTERNAL_ERROR, each
 

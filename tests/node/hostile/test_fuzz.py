@@ -16,7 +16,7 @@ RUNS = {"rpc": 200_000, "rlp": 1_000_000, "consensus": 500_000, "frames": 1_000_
 @pytest.mark.timeout(3_600)
 @pytest.mark.skipif(find_spec("atheris") is None, reason="needs atheris")
 @pytest.mark.parametrize("target", RUNS)
-def test_no_input_breaks_a_parser(tmp_path: Path, target: str) -> None:
+def test_fuzzed_input_crashes_no_parser(tmp_path: Path, target: str) -> None:
     options = [f"-runs={RUNS[target]}", "-seed=1", "-timeout=60", "-rss_limit_mb=2048"]
     ended = subprocess.run(
         [sys.executable, "-m", "tests.node.hostile.fuzz", target, *options],

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.common.jsonrpc import NoAnswer, RpcAnswerError, call
+from chandlery.common.jsonrpc import NoResponseError, RpcResponseError, call
 from chandlery.common.ports import free_ports
 from chandlery.common.timing import wait_until
 from chandlery.node import config
@@ -54,7 +54,7 @@ def shorten_history(monkeypatch: pytest.MonkeyPatch) -> None:
     """
     monkeypatch.setattr(config, "MIN_KEPT_BLOCKS", 32)
     for module in (chain_verifier, restore, snapshot):
-        monkeypatch.setattr(module, "ANCESTORS", 17)
+        monkeypatch.setattr(module, "ANCESTOR_HASH_COUNT", 17)
 
 
 def run(*words: object) -> int:
@@ -77,7 +77,7 @@ def until(condition: Callable[[], Any], what: str) -> Any:
     """Poll a condition, during which nodes may be starting or restarting."""
 
     def attempt() -> Any:
-        with suppress(NoAnswer):
+        with suppress(NoResponseError):
             return condition()
 
     return wait_until(attempt, what, DEADLINE_S, 0.25)
@@ -122,7 +122,7 @@ class Server:
             assert self.process.is_alive(), self.output.read_text()[-2_000:]
             try:
                 return [call(self.url, method, *params, timeout_s=DEADLINE_S)]
-            except RpcAnswerError as error:
+            except RpcResponseError as error:
                 if error.code != LIMIT_EXCEEDED:
                     raise
                 return []

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.app.diagnosis import NEEDS_SNAPSHOT, own_findings
+from chandlery.node.app.diagnosis import NEEDS_SNAPSHOT, node_findings
 from tests.node.network.operated import (
     Network,
     Node,
@@ -40,7 +40,9 @@ def behind_pruned_peers(network: Network, row: str) -> None:
     assert late.call("eth_syncing")
     status = late.call("qbft_status")
     assert not status["ready"]
-    assert [finding.subject for finding in own_findings(status)][:1] == [NEEDS_SNAPSHOT]
+    assert [finding.subject for finding in node_findings(status)][:1] == [
+        NEEDS_SNAPSHOT
+    ]
     assert all(peer["oldest"] > height for peer in status["peers"])
     late.kill()
     network.follow(row, [late], NEWEST=peers[0].directory)
@@ -118,7 +120,7 @@ LOSSES: dict[str, tuple[Callable[[Network, str], None], list[int]]] = {
     ("row", "validators"),
     [(row, size) for row in procedures() for size in LOSSES[row][1]],
 )
-def test_a_documented_recovery_ends_with_new_blocks(
+def test_documented_recovery_procedure_restores_block_production(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, row: str, validators: int
 ) -> None:
     shorten_history(monkeypatch)
@@ -133,5 +135,5 @@ def test_a_documented_recovery_ends_with_new_blocks(
         network.assert_healthy(may_sign_twice=LOSSES[row][0] is lost_quorum)
 
 
-def test_every_loss_has_a_row_in_the_guide() -> None:
+def test_every_tested_failure_has_a_documented_recovery_procedure() -> None:
     assert list(procedures()) == list(LOSSES)

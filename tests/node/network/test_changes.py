@@ -72,7 +72,7 @@ def run(cluster: Cluster, at: int, *words: str) -> str:
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_settings_change_under_load_and_who_comes_later_verifies_all(
+def test_settings_change_under_load_and_late_joiner_verifies_chain(
     network: Cluster,
 ) -> None:
     buyers = Buyers(network, 3)
@@ -109,7 +109,7 @@ def test_settings_change_under_load_and_who_comes_later_verifies_all(
         )
         status = fifth.request("qbft_status")
     finally:
-        fifth.end()
+        fifth.terminate()
     assert status["settings"]["gas_limit"] == GAS_LIMIT
     assert (
         status["head"]["hash"]

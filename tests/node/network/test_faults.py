@@ -31,7 +31,7 @@ def next_transfer(cluster: Cluster, at: int) -> bytes:
     return cluster.transfer(sender, nonce)
 
 
-def test_one_dead_of_four_costs_no_commit_two_dead_stop_all(cluster: Cluster) -> None:
+def test_four_validators_tolerate_one_crash_and_halt_on_two(cluster: Cluster) -> None:
     commit_something(cluster, 0)
     chandlery("fault", str(cluster.directory), "kill", "node4")
     for _ in range(4):
@@ -137,17 +137,19 @@ def assert_has_all(cluster: Cluster, at: int, hashes: list[bytes]) -> None:
     assert evidence["result"] == [], "a validator signed two payloads"
 
 
-def test_nothing_acknowledged_is_lost_when_all_die_at_once(cluster: Cluster) -> None:
+def test_acknowledged_transactions_survive_killing_all_nodes(cluster: Cluster) -> None:
     kill_all_under_load(cluster, times=1)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(1_200)
-def test_nothing_acknowledged_is_lost_in_twenty_deaths(cluster: Cluster) -> None:
+def test_acknowledged_transactions_survive_killing_all_nodes_20_times(
+    cluster: Cluster,
+) -> None:
     kill_all_under_load(cluster, times=20)
 
 
-def test_a_node_that_was_away_catches_up(cluster: Cluster) -> None:
+def test_restarted_node_catches_up(cluster: Cluster) -> None:
     cluster.fault("kill", "node2")
     for _ in range(3):
         commit_something(cluster, 0)
@@ -156,7 +158,7 @@ def test_a_node_that_was_away_catches_up(cluster: Cluster) -> None:
     cluster.assert_agreement()
 
 
-def test_a_paused_validator_goes_on_without_contradicting_itself(
+def test_paused_validator_resumes_and_agrees_with_the_others(
     cluster: Cluster,
 ) -> None:
     cluster.fault("pause", "node3")

@@ -17,13 +17,13 @@ from chandlery.common.ethereum.keccak import keccak256
 from chandlery.common.ports import free_ports
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import RpcConfig
-from chandlery.node.devchain.fork_client import OriginClient, Question
+from chandlery.node.devchain.fork_client import OriginClient, RpcRequest
 from chandlery.node.execution.dev import RemoteFailed
 from chandlery.node.gateway import chain as chain_module
 from chandlery.node.gateway import gateway as gateway_module
-from chandlery.node.gateway.chain import ProvenChain, bytes_of
+from chandlery.node.gateway.chain import VerifiedChain, parse_data
 from chandlery.node.gateway.gateway import Gateway, GatewayChain
-from chandlery.node.gateway.nodes import Nodes
+from chandlery.node.gateway.nodes import UpstreamNodes
 from chandlery.node.rpc.params import BlockId
 from tests.node.network.liar import Liar
 from tools.cluster import Cluster
@@ -74,7 +74,7 @@ def changed(name: str, value: Any) -> Any:
     return lambda _, true: {**true, name: value}
 
 
-def test_no_node_makes_the_next_transaction_wait_for_ever(
+def test_gateway_ignores_inflated_pending_nonce_from_one_node(
     cluster: Cluster, running: Running
 ) -> None:
     buyer = cluster.accounts[3].address
@@ -84,7 +84,7 @@ def test_no_node_makes_the_next_transaction_wait_for_ever(
     assert running.liar.told["eth_getTransactionCount"]
 
 
-def test_a_program_works_on_although_its_node_lies(
+def test_gateway_returns_correct_results_despite_byzantine_node(
     cluster: Cluster, running: Running
 ) -> None:
     w3, liar, honest = running.w3, running.liar, cluster.nodes[1]
@@ -140,8 +140,8 @@ def test_a_program_works_on_although_its_node_lies(
     assert w3.eth.get_block(number, True) == honest.eth.get_block(number, True)
     # Falsify only an intermediate lookup that leads to the provable result.
     liar.lies = {"eth_getBlockTransactionCountByNumber": lambda *_: "0x0"}
-    nodes = Nodes([liar.url, cluster.urls[1]])
-    chain = ProvenChain(load_genesis(cluster.directory), nodes)
+    nodes = UpstreamNodes([liar.url, cluster.urls[1]])
+    chain = VerifiedChain(load_genesis(cluster.directory), nodes)
     assert chain.block(number).transaction_hashes() == [receipt["transactionHash"]]
     nodes.close()
     proofs = liar.told.get("eth_getProof", 0)
@@ -149,7 +149,7 @@ def test_a_program_works_on_although_its_node_lies(
     assert liar.told["eth_sendRawTransaction"] == 2
 
 
-def test_a_transaction_is_sent_once_and_its_receipt_awaited(
+def test_gateway_send_raw_transaction_sync_waits_for_the_receipt(
     cluster: Cluster, running: Running
 ) -> None:
     """Some clients use `eth_sendRawTransactionSync` for this."""
@@ -167,22 +167,22 @@ def test_a_transaction_is_sent_once_and_its_receipt_awaited(
     cluster.nodes[1].eth.wait_for_transaction_receipt(HexBytes(keccak256(late)))
 
 
-def test_no_method_waits_for_the_nodes_on_the_loop_that_serves_everybody(
+def test_no_gateway_method_blocks_the_event_loop(
     cluster: Cluster, running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Every method is called with each common kind of parameters."""
     blocked_by: set[str] = set()
-    begin, method = OriginClient.begin, "eth_getTransactionReceipt"
+    begin, method = OriginClient.start_batch, "eth_getTransactionReceipt"
 
-    def watched(client: OriginClient, questions: Sequence[Question]) -> Any:
+    def watched(client: OriginClient, questions: Sequence[RpcRequest]) -> Any:
         if threading.current_thread() is running.thread:
             blocked_by.add(method)
             raise RemoteFailed("the liar could not answer: it shares the loop")
         return begin(client, questions)
 
-    monkeypatch.setattr(OriginClient, "begin", watched)
+    monkeypatch.setattr(OriginClient, "start_batch", watched)
     # A cache hit would hide an upstream request.
-    monkeypatch.setattr(gateway_module, "STATES", 0)
+    monkeypatch.setattr(gateway_module, "MAX_CACHED_STATES", 0)
     sender, node = cluster.accounts[4], cluster.nodes[1].eth
     nonce = node.get_transaction_count(sender.address)
     sent = node.send_raw_transaction(cluster.transfer(sender, nonce))
@@ -217,21 +217,21 @@ def test_no_method_waits_for_the_nodes_on_the_loop_that_serves_everybody(
     assert methods - answered == set()
 
 
-def test_the_first_and_the_newest_block_outlast_a_long_search(
+def test_genesis_and_head_stay_available_after_cache_eviction(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(chain_module, "KEPT", 1)
+    monkeypatch.setattr(chain_module, "MAX_CACHE_ENTRIES", 1)
     sender, node = cluster.accounts[4], cluster.nodes[1].eth
     while node.block_number < 3:
         raw = cluster.transfer(sender, node.get_transaction_count(sender.address))
         node.wait_for_transaction_receipt(node.send_raw_transaction(raw))
-    nodes = Nodes(cluster.urls[1:2])
-    proven = ProvenChain(load_genesis(cluster.directory), nodes)
+    nodes = UpstreamNodes(cluster.urls[1:2])
+    proven = VerifiedChain(load_genesis(cluster.directory), nodes)
     chain = GatewayChain(proven)
     try:
-        proven.follow()
-        proven.read_ahead([1, 2])
-        balance = chain.state_after(chain.head).balance(bytes_of(sender.address))
+        proven.update_head()
+        proven.prefetch([1, 2])
+        balance = chain.state_after(chain.head).balance(parse_data(sender.address))
         assert balance == node.get_balance(sender.address, chain.head.number)
         assert chain.require_block(BlockId(number=0)).digest == proven.genesis.digest
     finally:
@@ -239,21 +239,21 @@ def test_the_first_and_the_newest_block_outlast_a_long_search(
         nodes.close()
 
 
-def test_who_is_behind_or_has_no_such_block_is_not_called_a_liar(
+def test_node_lacking_a_block_is_not_reported_as_dishonest(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     cluster.wait_for_height(1)
-    nodes = Nodes(cluster.urls[:2])
-    chain = ProvenChain(load_genesis(cluster.directory), nodes)
+    nodes = UpstreamNodes(cluster.urls[:2])
+    chain = VerifiedChain(load_genesis(cluster.directory), nodes)
     with pytest.raises(RemoteFailed):
         chain.header(10**6)
-    chain.follow()
+    chain.update_head()
     assert chain.head.number > 0
     nodes.close()
     assert "false response" not in caplog.text
 
 
-def test_nodes_of_another_chain_are_not_believed(
+def test_gateway_rejects_nodes_of_another_chain(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     genesis = load_genesis(cluster.directory)

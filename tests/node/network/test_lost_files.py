@@ -16,13 +16,13 @@ from eth_account import Account
 
 from chandlery.common.commands import CommandError
 from chandlery.common.jsonrpc import call
-from chandlery.common.processes.control import CONTROL_SOCKET, call_control
+from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
 from chandlery.common.timing import wait_until
-from chandlery.node.app.main import _open_ports
+from chandlery.node.app.main import _open_driver_ports
 from chandlery.node.chain.genesis import ConsensusConfig, load_genesis
 from chandlery.node.config import load_config
 from chandlery.node.networks.layout import NetworkPlan, create_network
-from chandlery.node.networks.repair import mend
+from chandlery.node.networks.repair import repair_network
 from chandlery.node.storage.keystore import load_node_key
 from tools.cluster import chandlery
 
@@ -49,7 +49,7 @@ async def opened(node: Path) -> str:
     async with AsyncExitStack() as stack:
         try:
             genesis, key = load_genesis(node), load_node_key(node)
-            ports, *_ = _open_ports(stack, load_config(node), genesis, key)
+            ports, *_ = _open_driver_ports(stack, load_config(node), genesis, key)
         except Exception as error:
             if getattr(error, "exit_code", None) is None:
                 raise  # This is a bug, not a user-facing error.
@@ -58,7 +58,7 @@ async def opened(node: Path) -> str:
         return "" if can_sign else "safety.log is missing: `chandlery recover`"
 
 
-def test_every_file_of_a_node_is_mended_or_named_with_what_to_do(
+def test_each_damaged_node_file_is_repaired_or_reported_with_advice(
     tmp_path: Path,
 ) -> None:
     made = tmp_path / "made"
@@ -71,7 +71,7 @@ def test_every_file_of_a_node_is_mended_or_named_with_what_to_do(
     for file in files:
         for damage in DAMAGES:
             damage(network / file.relative_to(made))
-            mend(network)
+            repair_network(network)
             said = asyncio.run(opened(network / NODE))
             if said or file.name in NOT_MENDED:
                 assert file.name in NOT_MENDED, (file, damage, said)
@@ -83,7 +83,9 @@ def test_every_file_of_a_node_is_mended_or_named_with_what_to_do(
 
 @pytest.mark.long
 @pytest.mark.timeout(3_600)
-def test_with_any_file_lost_the_network_comes_up_and_sells(tmp_path: Path) -> None:
+def test_network_starts_and_takes_orders_after_losing_any_one_file(
+    tmp_path: Path,
+) -> None:
     made = tmp_path / "made"
     up(made, "--rpc-port", "0", "--p2p-port", "0")
     sell(made)
@@ -116,7 +118,9 @@ def test_with_any_file_lost_the_network_comes_up_and_sells(tmp_path: Path) -> No
 
 
 @pytest.mark.long
-def test_a_validator_comes_back_from_a_lost_disk_and_signs(tmp_path: Path) -> None:
+def test_validator_signs_again_after_recovering_from_a_lost_disk(
+    tmp_path: Path,
+) -> None:
     network, backup = tmp_path / "net", tmp_path / "backup"
     fast = ConsensusConfig(empty_block_period_ms=500)
     plan = NetworkPlan(rpc_port=0, p2p_port=0, accounts=1, consensus=fast)
@@ -145,7 +149,7 @@ def test_a_validator_comes_back_from_a_lost_disk_and_signs(tmp_path: Path) -> No
 def kill_all(network: Path) -> None:
     """Kill all nodes, leaving SQLite's write-ahead logs as a power failure would."""
     for node in network.glob("node*"):
-        socket = network / CONTROL_SOCKET
+        socket = network / CONTROL_SOCKET_FILE
         call_control(socket, "kill", component=node.name, restart_after_s=-1)
     chandlery("network", "down", str(network))
 

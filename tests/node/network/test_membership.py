@@ -9,8 +9,8 @@ from pathlib import Path
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.chain.validators import ValidatorSet
-from chandlery.node.gateway.chain import ProvenChain
-from chandlery.node.gateway.nodes import Nodes
+from chandlery.node.gateway.chain import VerifiedChain
+from chandlery.node.gateway.nodes import UpstreamNodes
 from tests.commands import called
 from tests.common.wording import mentions
 from tests.node.network.liar import Liar
@@ -49,9 +49,9 @@ def proven_signers(cluster: Cluster) -> ValidatorSet:
             else true
         )
     }
-    nodes = Nodes([liar.url, cluster.urls[1]])
-    chain = ProvenChain(load_genesis(cluster.directory), nodes)
-    assert chain.follow()
+    nodes = UpstreamNodes([liar.url, cluster.urls[1]])
+    chain = VerifiedChain(load_genesis(cluster.directory), nodes)
+    assert chain.update_head()
     nodes.close()
     asyncio.run_coroutine_threadsafe(liar.stop(), loop).result(10)
     loop.call_soon_threadsafe(loop.stop)
@@ -60,7 +60,7 @@ def proven_signers(cluster: Cluster) -> ValidatorSet:
     return chain.signers(chain.head.number)
 
 
-def test_a_member_leaves_by_quorum_and_comes_back_by_quorum(cluster: Cluster) -> None:
+def test_validator_is_voted_out_and_voted_back_in(cluster: Cluster) -> None:
     members = validators(cluster)
     listed = chandlery("validators", "list", cluster.urls[0], "--json").stdout
     assert [row["address"] for row in json.loads(listed)["validators"]] == members
@@ -101,7 +101,7 @@ def test_a_member_leaves_by_quorum_and_comes_back_by_quorum(cluster: Cluster) ->
     cluster.assert_agreement()
 
 
-def test_a_stranger_cannot_vote(cluster: Cluster, tmp_path: Path) -> None:
+def test_non_validator_cannot_vote(cluster: Cluster, tmp_path: Path) -> None:
     other = tmp_path / "other"
     called("init", str(other), "--validators", "1", "--rpc-port", "0")
     words = (

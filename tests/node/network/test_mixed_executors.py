@@ -108,12 +108,12 @@ def nodes(
         yield made
     finally:
         for node in made:
-            node.end()
+            node.terminate()
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_a_thousand_blocks_on_different_executors(
+def test_validators_on_different_executors_agree_on_1000_blocks(
     nodes: list[Validator], chosen: int
 ) -> None:
     rng = random.Random(chosen)

@@ -14,7 +14,7 @@ import pytest
 
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import ConsensusConfig
-from chandlery.node.networks.layout import NetworkPlan, NodePlace, create_network
+from chandlery.node.networks.layout import LocalNode, NetworkPlan, create_network
 from chandlery.node.testing.network import Validator
 from tests.node.driver.cluster import CHAIN_ID, CUSTOMERS, transfer
 from tests.node.network.test_mixed_executors import ask
@@ -58,7 +58,7 @@ def released(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def places(tmp_path: Path, released: Path) -> Iterator[list[NodePlace]]:
+def places(tmp_path: Path, released: Path) -> Iterator[list[LocalNode]]:
     """Run four validators, the first two on the earlier release."""
     plan = NetworkPlan(
         validators=4,
@@ -98,8 +98,8 @@ def include(node: Validator, nonce: int) -> str:
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_each_release_finalizes_prepared_blocks_that_the_other_proposes_again(
-    places: list[NodePlace],
+def test_old_and_new_releases_finalize_each_others_reproposed_blocks(
+    places: list[LocalNode],
 ) -> None:
     nodes = [Validator(place) for place in places]
     finals = [include(nodes[n % 4], n) for n in range(DISTURBED_BLOCKS + 4)]

@@ -16,7 +16,7 @@ import yaml
 
 from chandlery.common.timing import wait_until
 from chandlery.node.config import load_config
-from chandlery.node.metrics import LABELS
+from chandlery.node.metrics import COUNTER_LABELS
 from tests.common.wording import code_blocks, mentions
 from tests.programs import judged
 from tools.cluster import Cluster
@@ -24,7 +24,7 @@ from tools.cluster import Cluster
 FOLDER = Path(__file__).parents[3] / "docs" / "monitoring"
 HEIGHT = "chandlery_height"
 """A gauge that only grows."""
-LABELS_THERE = {"instance", "le", *(label for label, _ in LABELS.values())}
+LABELS_THERE = {"instance", "le", *(label for label, _ in COUNTER_LABELS.values())}
 METRIC = re.compile(r"\bchandlery_[a-z_]+")
 
 
@@ -58,14 +58,14 @@ def expressions(document: Any) -> Iterator[str]:
             yield from expressions(part)
 
 
-def test_the_document_lists_every_metric_and_no_other(scraped: str) -> None:
+def test_docs_list_exactly_the_exported_metrics(scraped: str) -> None:
     text = (FOLDER / "README.md").read_text()
     rows = re.findall(r"^\| *`(chandlery_[a-z_]+)`", text, re.MULTILINE)
     assert set(rows) == set(families(scraped))
 
 
 @pytest.mark.parametrize("name", ["dashboard.json", "alerts.yml"])
-def test_queries_name_metrics_and_labels_that_are_there(
+def test_dashboard_and_alert_queries_use_existing_metrics_and_labels(
     scraped: str, name: str
 ) -> None:
     text = (FOLDER / name).read_text()
@@ -84,7 +84,9 @@ def test_queries_name_metrics_and_labels_that_are_there(
             assert names <= LABELS_THERE, query
 
 
-def test_operators_see_their_peers_and_who_misses_blocks(cluster: Cluster) -> None:
+def test_peer_list_and_metrics_show_a_validator_missing_blocks(
+    cluster: Cluster,
+) -> None:
     ids = [cluster.call(at, "admin_nodeInfo")["id"] for at in range(4)]
 
     def peers() -> set[str]:
@@ -105,7 +107,7 @@ def test_operators_see_their_peers_and_who_misses_blocks(cluster: Cluster) -> No
     wait_until(lambda: "chandlery_ready 1" in scrape(cluster), "readiness", 60)
 
 
-def test_prometheus_takes_the_documented_settings(tmp_path: Path) -> None:
+def test_promtool_accepts_the_documented_prometheus_config(tmp_path: Path) -> None:
     text = (FOLDER / "README.md").read_text()
     [found] = [block for block in code_blocks(text) if "scrape_configs:" in block]
     (tmp_path / "prometheus.yml").write_text(found)
@@ -115,7 +117,9 @@ def test_prometheus_takes_the_documented_settings(tmp_path: Path) -> None:
     assert yaml.safe_load(found)["scrape_configs"][0]["job_name"] == "chandlery"
 
 
-def test_every_panel_has_data_when_asked_once_a_minute(tmp_path: Path) -> None:
+def test_every_dashboard_panel_has_data_at_one_minute_scrape_interval(
+    tmp_path: Path,
+) -> None:
     """One minute is Prometheus's default scrape interval."""
     queries = list(expressions(json.loads((FOLDER / "dashboard.json").read_text())))
     labels = 'instance="anna", round="0", reason="r", method="m", kind="k"'
@@ -159,7 +163,7 @@ def filled_in(template: str, value: str) -> str:
 
 
 @pytest.mark.parametrize("name", SUMMARY_WORDS)
-def test_an_alert_says_what_is_the_matter(tmp_path: Path, name: str) -> None:
+def test_each_alert_fires_with_the_expected_summary(tmp_path: Path, name: str) -> None:
     if name == "ChandleryDown":
         value = "0"
         series = [{"series": 'up{job="chandlery", instance="anna"}', "values": "0x9"}]
@@ -192,7 +196,7 @@ def check_rules(folder: Path, series: list[Any], asked: dict[str, Any]) -> None:
 
 
 @pytest.mark.needs("logrotate")
-def test_logrotate_rotates_as_the_document_says(tmp_path: Path) -> None:
+def test_documented_logrotate_config_rotates_the_node_log(tmp_path: Path) -> None:
     """Rotation must work in a group-writable directory, which many umasks produce."""
     text = (FOLDER.parent / "operating.md").read_text()
     [found] = [block for block in code_blocks(text) if "postrotate" in block]
@@ -213,7 +217,7 @@ def test_logrotate_rotates_as_the_document_says(tmp_path: Path) -> None:
     assert (logs / "node.log.1").read_text() == "a line"
 
 
-def test_labels_are_kinds_and_name_no_object_or_address(scraped: str) -> None:
+def test_metric_labels_contain_no_addresses_or_hashes(scraped: str) -> None:
     values = re.findall(r'(?:reason|kind|method)="([^"]*)"', scraped)
     assert values
     assert not [value for value in values if re.search(r"0x|\bat \d|:\d{2}", value)]

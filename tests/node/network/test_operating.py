@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.common.timing import wait_until
-from chandlery.node.storage.directory import is_returning
+from chandlery.node.storage.directory import has_lost_log_marker
 from tests.node.network.computers import Computer, internet
 from tests.released_names import RELEASES, ROOT
 
@@ -166,7 +166,7 @@ def change_release(computers: Sequence[Computer], line: str, what: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(1_200)
-def test_the_chain_goes_on_through_the_way_back_and_an_upgrade(
+def test_chain_stays_live_through_downgrade_and_upgrade(
     computers: list[Computer],
 ) -> None:
     founders, archive = computers[:4], former_release()
@@ -179,7 +179,7 @@ def test_the_chain_goes_on_through_the_way_back_and_an_upgrade(
 
 @pytest.mark.long
 @pytest.mark.timeout(1_200)
-def test_the_chain_goes_on_whenever_a_quorum_is_there(
+def test_chain_stays_live_through_reboots_while_a_quorum_is_up(
     computers: list[Computer],
 ) -> None:
     anna, ben, carla, dora, emil = computers
@@ -190,9 +190,12 @@ def test_the_chain_goes_on_whenever_a_quorum_is_there(
     carla.run("mkdir backup && cp me/key.json me/password backup")
     carla.run(f"systemctl stop {UNIT} && rm -r me", as_root=True)
     join(carla, anna, lines[0], "--key backup/key.json")
-    assert is_returning(carla.home / "me")
+    assert has_lost_log_marker(carla.home / "me")
     wait_until(
-        lambda: not is_returning(carla.home / "me"), "a new safety log", WAIT_S, 1.0
+        lambda: not has_lost_log_marker(carla.home / "me"),
+        "a new safety log",
+        WAIT_S,
+        1.0,
     )
     goes_on(computers[:4], "the one block that the new log forbids")
     ben.cut_power()

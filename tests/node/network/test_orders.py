@@ -106,7 +106,7 @@ def test_all_nodes_agree_on_every_block(cluster: Cluster) -> None:
     assert cluster.assert_agreement() > 1
 
 
-def test_every_block_has_a_certificate_that_an_independent_program_accepts(
+def test_commit_certificates_pass_independent_verification(
     cluster: Cluster,
 ) -> None:
     genesis_hash = bytes(cluster.nodes[0].eth.get_block(0)["hash"])
@@ -146,7 +146,7 @@ def _signers(
     return signers
 
 
-def test_a_block_header_hashes_to_its_hash_for_an_unmodified_library(
+def test_raw_header_hashes_to_the_reported_block_hash(
     cluster: Cluster,
 ) -> None:
     raw = _ask(cluster.nodes[0], "debug_getRawHeader", "latest")

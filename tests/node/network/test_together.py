@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.common.jsonrpc import NoAnswer, call
+from chandlery.common.jsonrpc import NoResponseError, call
 from chandlery.common.timing import wait_until
 from chandlery.node.storage.keystore import load_node_key
 from tests.commands import called
@@ -124,7 +124,7 @@ class Friend:
 
     def ask(self, method: str, *params: Any) -> Any:
         """Return the call's result, or None if the node does not respond."""
-        with contextlib.suppress(NoAnswer):
+        with contextlib.suppress(NoResponseError):
             return call(self.url, method, *params, timeout_s=2)
 
     def height(self) -> int:
@@ -161,7 +161,7 @@ def found(founders: list[Friend]) -> tuple[str, str]:
 
 @pytest.mark.long  # New interfaces interrupt other tests' browsers.
 @pytest.mark.timeout(300)
-def test_four_found_a_chain_and_a_fifth_becomes_a_validator(
+def test_four_operators_found_a_chain_and_a_fifth_joins_as_validator(
     friends: list[Friend],
 ) -> None:
     *founders, fifth = friends
@@ -209,7 +209,7 @@ def connect(
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_any_connected_graph_of_links_is_enough(friends: list[Friend]) -> None:
+def test_chain_progresses_on_any_connected_link_topology(friends: list[Friend]) -> None:
     """Try ten graphs of five nodes in turn: trees, half of them with one extra link."""
     found(friends)
     pairs = list(combinations(friends, 2))

@@ -13,8 +13,8 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from chandlery.common.jsonrpc import RpcAnswerError
-from chandlery.common.keystore import public_bytes
+from chandlery.common.jsonrpc import RpcResponseError
+from chandlery.common.keystore import public_key_bytes
 from chandlery.common.ports import free_ports
 from chandlery.node import config
 from chandlery.node.execution.reference.store import FLUSH_BLOCKS
@@ -25,12 +25,16 @@ from chandlery.shop_contract.artifact import (
     encode_call,
     event_topic,
 )
-from chandlery.shop_contract.deploy import Opening, deploy_shop, leave_notes
+from chandlery.shop_contract.deploy import (
+    InitialShopState,
+    deploy_shop,
+    write_shop_json,
+)
 from chandlery.shop_contract.keys import (
+    decrypt_delivery,
+    encrypt_delivery,
     load_demo_accounts,
     load_or_make_delivery_key,
-    seal,
-    unseal,
 )
 from chandlery.shop_contract.rules.catalogue import default_catalogue
 from tests.node.network.operated import (
@@ -82,18 +86,18 @@ class Shop(Customer):
         owner = load_demo_accounts(network.directory / "accounts.json")[1]
         self._key = load_or_make_delivery_key(network.directory / "delivery.pem")
         self._public_key, staff = (
-            public_bytes(self._key.public_key()),
+            public_key_bytes(self._key.public_key()),
             (self.account.address,),
         )
-        opening = Opening(default_catalogue(), staff, staff, self._public_key)
+        opening = InitialShopState(default_catalogue(), staff, staff, self._public_key)
         deployment = deploy_shop(network.nodes[0], owner, opening, print, DEADLINE_S)  # type: ignore[arg-type]
-        leave_notes(network.directory, deployment)
+        write_shop_json(network.directory, deployment)
         self.address = deployment.address
         self._context = bytes.fromhex(self.address[2:] + self.account.address[2:])
         self.receipts: list[Any] = []
 
     def sealed(self, address: str) -> bytes:
-        return seal(address, self._public_key, self._context)
+        return encrypt_delivery(address, self._public_key, self._context)
 
     def order(self) -> None:
         number = len(self.receipts) + 1
@@ -137,7 +141,10 @@ class Shop(Customer):
             envelope = logged.get(digest) or bytes.fromhex(
                 node.call("chandlery_getPreimage", f"0x{digest.hex()}")[2:]
             )
-            assert unseal(envelope, self._key, self._context) == f"{number} Wick Lane"
+            assert (
+                decrypt_delivery(envelope, self._key, self._context)
+                == f"{number} Wick Lane"
+            )
 
     def assert_history_complete_or_refused(self, node: Node) -> None:
         """Query the logs, receipts and state at the block of every order."""
@@ -159,7 +166,7 @@ class Shop(Customer):
                 assert found == receipt or (
                     not found and int(block, 16) < node.oldest()
                 )
-            with suppress(RpcAnswerError):  # Only some nodes have old states.
+            with suppress(RpcResponseError):  # Only some nodes have old states.
                 assert self.read(node, block, "order_count") == at + 1
 
 
@@ -168,7 +175,7 @@ def unless_pruned(node: Node, block: str) -> Iterator[None]:
     """Accept the error for pruned history, but only below the node's oldest block."""
     try:
         yield
-    except RpcAnswerError as error:
+    except RpcResponseError as error:
         if error.code != PRUNED or int(block, 16) >= node.oldest():
             raise
 

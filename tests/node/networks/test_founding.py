@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.common.ports import free_ports, is_taken
+from chandlery.common.ports import free_ports, is_port_in_use
 from chandlery.node.chain.genesis import ConsensusConfig, GenesisError, load_genesis
 from chandlery.node.cli.main import main
 from chandlery.node.config import AUTO, load_config
@@ -21,7 +21,11 @@ from chandlery.node.networks.calibration import (
     Calibration,
     calibrate,
 )
-from chandlery.node.networks.founding import create_node, own_line, read_lines
+from chandlery.node.networks.founding import (
+    create_node,
+    parse_founders,
+    read_own_founder,
+)
 from chandlery.node.networks.layout import (
     NetworkError,
     NetworkPlan,
@@ -48,7 +52,7 @@ def run(capsys: pytest.CaptureFixture[str], *words: object, code: int = 0) -> st
     return printed.err if code else printed.out
 
 
-def test_a_new_node_prints_one_line_and_keeps_its_key(
+def test_node_new_prints_its_peer_entry_and_never_replaces_the_key(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = tmp_path / "me"
@@ -65,7 +69,7 @@ def test_a_new_node_prints_one_line_and_keeps_its_key(
     assert run(capsys, "node", "line", node) == line
 
 
-def test_everybody_gets_the_same_genesis_however_the_lines_came(
+def test_genesis_agree_gives_same_hash_for_any_order_of_peer_entries(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -94,7 +98,7 @@ def test_everybody_gets_the_same_genesis_however_the_lines_came(
     assert sorted(load_config(Path("me"), environment={}).p2p.peers) == sorted(lines)
 
 
-def test_another_time_or_option_is_another_genesis_and_can_be_corrected(
+def test_different_time_or_option_gives_a_different_genesis_hash(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], lines: list[str]
 ) -> None:
     mine = create_node(tmp_path / "me", "127.0.0.1:30301")
@@ -135,11 +139,11 @@ def test_another_time_or_option_is_another_genesis_and_can_be_corrected(
         (["missing.txt"], "cannot read missing.txt"),
     ],
 )
-def test_lines_that_contradict_or_are_none_are_refused(
+def test_conflicting_or_malformed_peer_entries_are_rejected(
     given: list[str], said: str
 ) -> None:
     with pytest.raises(NetworkError, match=re.escape(said)):
-        read_lines(given)
+        parse_founders(given)
 
 
 @pytest.mark.parametrize(
@@ -150,33 +154,33 @@ def test_lines_that_contradict_or_are_none_are_refused(
         ("tomorrow", "be a date such as"),
     ],
 )
-def test_a_time_that_founders_would_read_differently_is_refused(
+def test_ambiguous_genesis_time_is_rejected(
     capsys: pytest.CaptureFixture[str], lines: list[str], time: str, said: str
 ) -> None:
     assert said in run(capsys, "genesis", "agree", *lines, "--time", time, code=2)
 
 
-def test_an_address_that_leads_nowhere_is_refused(tmp_path: Path) -> None:
+def test_wildcard_address_is_rejected_for_a_new_node(tmp_path: Path) -> None:
     with pytest.raises(NetworkError, match="others reach"):
         create_node(tmp_path / "me", "0.0.0.0:30301")
     assert not (tmp_path / "me").exists()
 
 
-def test_a_network_made_by_init_tells_its_lines_too(
+def test_node_created_by_init_has_a_valid_peer_entry(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run(capsys, "init", tmp_path / "net", "--validators", 1, "--p2p-port", 30305)
-    line = own_line(tmp_path / "net/node1").line
+    line = read_own_founder(tmp_path / "net/node1").line
     assert line.endswith("@127.0.0.1:30305")
-    assert read_lines([line])[0].line == line
+    assert parse_founders([line])[0].line == line
 
 
-def test_a_genesis_without_new_options_has_the_hash_it_always_had() -> None:
+def test_newer_options_are_omitted_from_default_consensus_config() -> None:
     newer = {"open_to_followers", "chain_id", "allow_unprotected_txs"}
     assert not newer & ConsensusConfig().to_json().keys()
 
 
-def test_a_node_is_not_made_among_other_files(tmp_path: Path) -> None:
+def test_node_is_not_created_in_a_directory_with_other_files(tmp_path: Path) -> None:
     """The node's key could end up committed with someone's sources."""
     sources = tmp_path / "node"
     sources.mkdir()
@@ -190,18 +194,18 @@ def test_a_node_is_not_made_among_other_files(tmp_path: Path) -> None:
     assert (rest / ".gitignore").read_text() == "*\n"
 
 
-def test_a_node_that_leaves_its_address_to_others_listens_to_them(
+def test_node_with_auto_address_listens_on_all_interfaces(
     tmp_path: Path,
 ) -> None:
     create_node(tmp_path / "me", AUTO)
     settings = load_config(tmp_path / "me", environment={}).p2p
     assert (settings.host, settings.address) == ("0.0.0.0", AUTO)
-    address, _, place = own_line(tmp_path / "me").line.partition("@")
+    address, _, place = read_own_founder(tmp_path / "me").line.partition("@")
     assert address == "0x" + load_node_key(tmp_path / "me").address.hex()
     assert place == f"HOST:{settings.port}", "nobody is there to be reached"
 
 
-def test_joining_uses_a_folder_of_its_own_and_goes_on_with_one_of_before(
+def test_join_creates_default_directory_or_reuses_the_legacy_one(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -221,7 +225,7 @@ def test_joining_uses_a_folder_of_its_own_and_goes_on_with_one_of_before(
 
 
 @pytest.mark.parametrize("validators", [1, 4])
-def test_executors_of_one_machine_share_its_cores(
+def test_executor_threads_are_divided_among_local_validators(
     tmp_path: Path, validators: int
 ) -> None:
     plan = NetworkPlan(validators=validators, rpc_port=0, p2p_port=0, accounts=1)
@@ -234,7 +238,7 @@ def test_executors_of_one_machine_share_its_cores(
     assert threads == ({0} if validators == 1 else {each})
 
 
-def test_a_setting_of_the_plan_goes_before_the_layouts_own(tmp_path: Path) -> None:
+def test_explicit_plan_settings_override_layout_defaults(tmp_path: Path) -> None:
     plan = NetworkPlan(
         validators=4,
         rpc_port=0,
@@ -247,7 +251,7 @@ def test_a_setting_of_the_plan_goes_before_the_layouts_own(tmp_path: Path) -> No
     assert (config.executor.threads, config.storage.archive) == (3, False)
 
 
-def test_metrics_stand_a_thousand_above_json_rpc(tmp_path: Path) -> None:
+def test_metrics_port_is_rpc_port_plus_1000(tmp_path: Path) -> None:
     first = free_ports(1)[0]
     plan = NetworkPlan(validators=2, rpc_port=first, p2p_port=0, accounts=1)
     configs = [
@@ -255,12 +259,14 @@ def test_metrics_stand_a_thousand_above_json_rpc(tmp_path: Path) -> None:
         for place in create_network(tmp_path / "net", plan)
     ]
     above = [config.metrics.port - config.rpc.port for config in configs]
-    if not any(is_taken("127.0.0.1", config.rpc.port + 1_000) for config in configs):
+    if not any(
+        is_port_in_use("127.0.0.1", config.rpc.port + 1_000) for config in configs
+    ):
         assert above == [1_000, 1_000]
     assert all(config.metrics.port for config in configs)
 
 
-def test_metrics_give_way_to_whoever_has_their_port() -> None:
+def test_metrics_port_moves_when_default_is_in_use() -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         found = metrics_ports([port - 1_000], are_fixed=True)
@@ -273,28 +279,30 @@ def test_metrics_give_way_to_whoever_has_their_port() -> None:
 
 @pytest.mark.parametrize("gas_per_s", [1e5, 1e7, 1e9, 1e12])
 @pytest.mark.parametrize("validators", [1, 4, 10])
-def test_limits_stay_within_their_bounds(gas_per_s: float, validators: int) -> None:
-    fitted = Calibration("x", gas_per_s).fit(ConsensusConfig(), validators)
+def test_calibrated_gas_limit_and_timeouts_stay_within_bounds(
+    gas_per_s: float, validators: int
+) -> None:
+    fitted = Calibration("x", gas_per_s).tune_consensus(ConsensusConfig(), validators)
     assert fitted.gas_limit in GAS_LIMITS
     assert MIN_ROUND_TIMEOUT_MS <= fitted.round_timeout_ms <= MAX_ROUND_TIMEOUT_MS
     assert fitted.build_time_ms < fitted.round_timeout_ms
 
 
 def test_a_faster_executor_gets_larger_blocks_and_shorter_rounds() -> None:
-    slow = Calibration("x", 1e7).fit(ConsensusConfig(), 4)
-    fast = Calibration("x", 1e9).fit(ConsensusConfig(), 4)
+    slow = Calibration("x", 1e7).tune_consensus(ConsensusConfig(), 4)
+    fast = Calibration("x", 1e9).tune_consensus(ConsensusConfig(), 4)
     assert fast.gas_limit > slow.gas_limit
     assert fast.round_timeout_ms < slow.round_timeout_ms
 
 
-def test_the_worst_block_fits_the_capped_timer() -> None:
+def test_calibrated_full_block_executes_within_maximum_round_timeout() -> None:
     config = ConsensusConfig()
-    fitted = Calibration("x", 5e7).fit(config, 4)
+    fitted = Calibration("x", 5e7).tune_consensus(config, 4)
     capped_s = fitted.round_timeout_ms * config.round_timeout_cap_factor / 1000
     assert (
         fitted.gas_limit / 5e7 * 4 / 2 < capped_s or fitted.gas_limit == GAS_LIMITS[0]
     )
 
 
-def test_the_reference_executor_is_measured() -> None:
+def test_calibration_measures_py_evm_gas_per_second() -> None:
     assert 0 < calibrate("pyevm").gas_per_s < float("inf")

@@ -6,7 +6,7 @@ import pytest
 
 from chandlery.common.commands import CommandError
 from chandlery.node.cli.link_faults import read_delay, read_groups
-from chandlery.node.networks.layout import NodePlace
+from chandlery.node.networks.layout import LocalNode
 from chandlery.node.networks.link_faults import FaultRelays, InvalidRequest, LinkFaults
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport.routes import RouteFile
@@ -23,7 +23,7 @@ NAMES = ["node1", "node2", "node3", "node4"]
         ["1,2", "net/node3/"],
     ],
 )
-def test_groups_are_read_as_people_type_them(words: list[str]) -> None:
+def test_partition_groups_are_parsed_in_common_notations(words: list[str]) -> None:
     assert read_groups(words) == [["node1", "node2"], ["node3"]]
 
 
@@ -33,7 +33,7 @@ def test_a_delay_is_in_milliseconds_unless_it_has_a_unit() -> None:
         with pytest.raises(CommandError, match="milliseconds"):
             read_delay(text)
     with pytest.raises(InvalidRequest, match="between 0 and 1000"):
-        LinkFaults().delayed(1_001, [])
+        LinkFaults().with_delay(1_001, [])
 
 
 @pytest.mark.parametrize(
@@ -49,29 +49,29 @@ def test_an_impossible_partition_is_refused(
     groups: list[list[str]], cause: str
 ) -> None:
     with pytest.raises(InvalidRequest, match=cause):
-        LinkFaults().partitioned(groups, NAMES)
+        LinkFaults().with_partition(groups, NAMES)
 
 
 def test_ending_one_delay_leaves_the_other_faults_in_force() -> None:
-    faults = LinkFaults().partitioned([["node4"]], NAMES)
-    faults = faults.delayed(50, ["node1"]).delayed(80, ["node2"])
+    faults = LinkFaults().with_partition([["node4"]], NAMES)
+    faults = faults.with_delay(50, ["node1"]).with_delay(80, ["node2"])
     assert faults.delay_between("node1", "node2") == 80
-    faults = faults.delayed(0, ["node2"])
+    faults = faults.with_delay(0, ["node2"])
     assert faults.delay_between("node1", "node2") == 50
     assert faults.delay_between("node2", "node3") == 0
-    assert faults.is_cut("node1", "node4")
+    assert faults.is_partitioned("node1", "node4")
     assert LinkFaults(**faults.as_json()) == faults
 
 
-def test_a_partition_follows_added_and_removed_nodes() -> None:
-    faults = LinkFaults().partitioned([["node4"]], NAMES).with_node("node5", "node2")
+def test_partition_is_updated_when_nodes_are_added_or_removed() -> None:
+    faults = LinkFaults().with_partition([["node4"]], NAMES).with_node("node5", "node2")
     assert faults.largest_group([*NAMES, "node5"]) == [*NAMES[:3], "node5"]
     assert faults.without_node("node4") == LinkFaults()
 
 
 async def test_only_affected_links_have_relays_and_routes(tmp_path: Path) -> None:
     places = [
-        NodePlace(name, tmp_path / name, Address(bytes([at]) * 20), "", "127.0.0.1:1")
+        LocalNode(name, tmp_path / name, Address(bytes([at]) * 20), "", "127.0.0.1:1")
         for at, name in enumerate(NAMES)
     ]
     relays = FaultRelays(tmp_path)
@@ -80,9 +80,9 @@ async def test_only_affected_links_have_relays_and_routes(tmp_path: Path) -> Non
     def routed() -> list[str]:
         return [place.name for place in places if routes.endpoints(place.address)]
 
-    await relays.apply(LinkFaults().partitioned([["node4"]], NAMES), places)
+    await relays.apply(LinkFaults().with_partition([["node4"]], NAMES), places)
     assert routed() == ["node4"]
-    await relays.apply(LinkFaults().delayed(10, ["node2"]), places)
+    await relays.apply(LinkFaults().with_delay(10, ["node2"]), places)
     assert routed() == ["node2"]
     relays.path_for("node1").write_text("damaged")
     assert routed() == ["node2"]

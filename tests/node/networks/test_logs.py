@@ -25,17 +25,17 @@ def test_recent_lines_are_merged_by_time(tmp_path: Path) -> None:
     assert [e["node"] for e in NetworkLogs(tmp_path, ["node2"]).recent(3)] == ["node2"]
 
 
-def test_following_survives_partial_lines_rotation_and_new_nodes(
+def test_log_follow_handles_partial_lines_rotation_and_new_nodes(
     tmp_path: Path,
 ) -> None:
     write(tmp_path, "node1", line(0) + line(1)[:9])
     logs = NetworkLogs(tmp_path, [])
-    assert logs.recent(0) == logs.news() == []
+    assert logs.recent(0) == logs.read_new_entries() == []
     write(tmp_path, "node1", line(1)[9:])
     write(tmp_path, "node2", line(2))
-    assert [entry["message"] for entry in logs.news()] == ["1", "2"]
+    assert [entry["message"] for entry in logs.read_new_entries()] == ["1", "2"]
     write(tmp_path, "node1", line(3), mode="w")
-    assert [entry["message"] for entry in logs.news()] == ["3"]
+    assert [entry["message"] for entry in logs.read_new_entries()] == ["3"]
 
 
 def test_every_printed_line_names_its_node_and_has_no_control_characters() -> None:

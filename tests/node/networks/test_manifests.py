@@ -15,14 +15,14 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from chandlery.central_baseline.manifests.image import image
-from chandlery.common.jsonrpc import NoAnswer, call
+from chandlery.central_baseline.manifests.image import image_tag
+from chandlery.common.jsonrpc import NoResponseError, call
 from chandlery.common.ports import free_ports
 from chandlery.common.timing import wait_until
 from chandlery.node.cli.main import main
 from chandlery.node.config import load_config
 from chandlery.node.networks.layout import NetworkPlan, create_network
-from chandlery.node.storage.directory import HALTED, halt
+from chandlery.node.storage.directory import HALTED_FILE, write_halt_marker
 from tests.containers import composed, docker
 from tests.kubernetes_api import api_server
 from tests.programs import judged
@@ -46,7 +46,7 @@ def printed(node: Path, form: str, capsys: pytest.CaptureFixture[str]) -> str:
     return capsys.readouterr().out
 
 
-def test_the_compose_file_obeys_its_specification(
+def test_compose_file_conforms_to_compose_specification(
     node: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     text = printed(node, "compose", capsys)
@@ -59,7 +59,7 @@ def test_the_compose_file_obeys_its_specification(
     assert service["logging"] == {"driver": "local"}
 
 
-def test_docker_s_own_program_takes_the_compose_file(
+def test_docker_compose_accepts_the_generated_file(
     node: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "compose.yaml").write_text(printed(node, "compose", capsys))
@@ -70,7 +70,7 @@ def test_docker_s_own_program_takes_the_compose_file(
 
 @pytest.mark.long
 @pytest.mark.timeout(1_200)
-def test_docker_brings_back_a_node_that_ended_unless_that_was_for_safety(
+def test_docker_restarts_node_but_safety_halt_keeps_it_down(
     node: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "compose.yaml").write_text(printed(node, "compose", capsys))
@@ -80,7 +80,7 @@ def test_docker_brings_back_a_node_that_ended_unless_that_was_for_safety(
         return docker("compose", *words, folder=tmp_path)
 
     def height() -> int:
-        with suppress(NoAnswer):
+        with suppress(NoResponseError):
             return int(call(url, "eth_blockNumber"), 16)
         return 0
 
@@ -89,22 +89,22 @@ def test_docker_brings_back_a_node_that_ended_unless_that_was_for_safety(
         compose("exec", "--detach", "node", "sh", "-c", "kill -TERM 1")
 
     with composed(tmp_path):
-        release = image().partition(":")[2]
+        release = image_tag().partition(":")[2]
         assert f"/v{release}/" in call(url, "web3_clientVersion")
         end()
         wait_until(lambda: compose("logs").count('"ready"') == 2, "a start", START_S)
         before = wait_until(height, "an answer", START_S)
         wait_until(lambda: height() > before, "a block", START_S)
 
-        halt(node, "two histories")
+        write_halt_marker(node, "two histories")
         end()
         wait_until(lambda: "two histories" in compose("logs"), "a refusal", START_S)
         assert not height()
-        (node / HALTED).unlink()
+        (node / HALTED_FILE).unlink()
         wait_until(lambda: height() > before, "the node, with its blocks", START_S)
 
 
-def test_the_kubernetes_manifests_obey_the_api(
+def test_kubernetes_manifests_are_valid(
     node: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     documents: list[dict[str, Any]] = list(
@@ -127,7 +127,7 @@ def test_the_kubernetes_manifests_obey_the_api(
         assert container[probe]["httpGet"]["port"] in named
 
 
-def test_a_real_kubernetes_takes_the_manifests(
+def test_kubernetes_api_server_accepts_the_manifests(
     node: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     documents = list(yaml.safe_load_all(printed(node, "kubernetes", capsys)))
@@ -135,7 +135,7 @@ def test_a_real_kubernetes_takes_the_manifests(
         assert api.complaints(documents) == []
 
 
-def test_a_copy_for_kubernetes_is_whole_before_the_node_starts(
+def test_pod_waits_for_complete_data_copy_before_starting_node(
     node: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """`kubectl cp` copies file by file, and aborts when the waiting container exits."""
@@ -157,7 +157,7 @@ def test_a_copy_for_kubernetes_is_whole_before_the_node_starts(
     assert (tmp_path / "data" / "key.json").exists()
 
 
-def test_a_port_for_everybody_is_open_in_containers_and_finds_its_certificate(
+def test_manifests_expose_public_port_and_mount_its_certificate(
     node: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Let's Encrypt provides a symlink, and changes its target on renewal."""
@@ -194,7 +194,7 @@ def test_a_pod_without_privileges_may_open_port_443(
         assert api.complaints(documents) == []
 
 
-def test_systemd_takes_the_unit(
+def test_systemd_analyze_accepts_the_generated_unit(
     node: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     unit = tmp_path / "node.service"
@@ -203,7 +203,7 @@ def test_systemd_takes_the_unit(
     assert str(unit) not in said
 
 
-def test_the_systemd_unit_s_command_starts_the_node(
+def test_systemd_unit_command_starts_the_node(
     node: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     text = printed(node, "systemd", capsys)
@@ -227,7 +227,7 @@ def test_the_systemd_unit_s_command_starts_the_node(
     assert started.returncode == 0
 
 
-def test_an_owner_without_a_user_name_is_given_by_number(
+def test_systemd_unit_uses_numeric_ids_if_owner_has_no_user_name(
     node: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pwd.getpwuid", {}.__getitem__)
@@ -235,7 +235,7 @@ def test_an_owner_without_a_user_name_is_given_by_number(
     assert {f"User={owner.st_uid}", f"Group={owner.st_gid}"} <= set(lines)
 
 
-def test_peers_remove_takes_a_node_off_the_list(
+def test_peers_remove_deletes_the_node_from_the_invited_list(
     node: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     guest = "0x" + "ab" * 20

@@ -13,18 +13,23 @@ import pytest
 from chandlery.node.cli.network import _quorum_messages
 from chandlery.node.config import load_config
 from chandlery.node.networks.layout import (
+    LocalNode,
     NetworkError,
     NetworkPlan,
-    NodePlace,
     change_settings,
     correct_descriptor,
     create_network,
-    described_places,
+    nodes_from_descriptor,
     read_network,
 )
-from chandlery.node.networks.repair import lost_nodes, mend, place_in, take_free_ports
+from chandlery.node.networks.repair import (
+    addresses_for_new_node,
+    lost_node_messages,
+    reassign_busy_ports,
+    repair_network,
+)
 from chandlery.node.networks.supervisor import start_background, stop_background
-from chandlery.node.storage.directory import is_returning
+from chandlery.node.storage.directory import has_lost_log_marker
 from chandlery.node.storage.keystore import create_node_key
 from tests.commands import called
 from tests.common.wording import mentions
@@ -55,24 +60,24 @@ HOW = pytest.mark.parametrize("how", ["cut", "empty", "gone"])
 
 
 @HOW
-def test_a_genesis_is_copied_from_another_node(network: Path, how: str) -> None:
+def test_damaged_genesis_file_is_copied_from_another_node(
+    network: Path, how: str
+) -> None:
     text = (network / "node1" / "genesis.json").read_text()
     for folder in (network, network / "node3"):
         damaged(folder / "genesis.json", how)
-        (sentence,) = mend(network)
+        (sentence,) = repair_network(network)
         assert sentence.startswith(f"{folder / 'genesis.json'} was damaged")
         assert (folder / "genesis.json").read_text() == text
-    assert mend(network) == []
+    assert repair_network(network) == []
 
 
 @HOW
-def test_settings_are_made_anew_from_those_of_another_node(
-    network: Path, how: str
-) -> None:
+def test_damaged_config_is_rebuilt_from_another_node(network: Path, how: str) -> None:
     before = read_network(network)
     peers = (network / "node2" / "node.toml").read_text().count("@")
     damaged(network / "node2" / "node.toml", how)
-    (sentence,) = mend(network)
+    (sentence,) = repair_network(network)
     assert "node2/node.toml was damaged" in sentence
     assert read_network(network) == before
     assert (network / "node2" / "node.toml").read_text().count("@") == peers
@@ -91,19 +96,19 @@ def test_an_unreadable_key_does_not_hide_the_other_nodes(
     assert (last.address, last.rpc_url) == (before[3].address, before[3].rpc_url)
 
 
-def test_a_lost_folder_is_named_with_what_replaces_it(network: Path) -> None:
-    lost: NodePlace = read_network(network)[3]
+def test_lost_node_directory_is_reported_with_a_join_command(network: Path) -> None:
+    lost: LocalNode = read_network(network)[3]
     shutil.rmtree(lost.directory)
-    (sentence,) = lost_nodes(network)
+    (sentence,) = lost_node_messages(network)
     assert f"chandlery join {network} --dir {network}/node4 --key" in sentence
-    place = place_in(network, lost.directory)
+    place = addresses_for_new_node(network, lost.directory)
     assert place is not None
     assert place.endpoint == lost.p2p_address
     assert len(place.peers) == 3
 
 
 @pytest.mark.parametrize("has_copy", [True, False])
-def test_one_command_makes_a_lost_node_anew_in_its_place(
+def test_join_recreates_lost_node_with_the_same_ports(
     network: Path, tmp_path: Path, has_copy: bool
 ) -> None:
     lost, backup = read_network(network)[3], tmp_path / "backup"
@@ -119,21 +124,21 @@ def test_one_command_makes_a_lost_node_anew_in_its_place(
     found = read_network(network)[3]
     assert (found.rpc_url, found.p2p_address) == (lost.rpc_url, lost.p2p_address)
     # A restored key waits until it cannot contradict its earlier signatures.
-    assert is_returning(lost.directory) == has_copy
+    assert has_lost_log_marker(lost.directory) == has_copy
     assert (found.address == lost.address) == has_copy
 
 
-def test_another_key_in_the_place_is_no_fault(network: Path) -> None:
+def test_node_with_replaced_key_is_listed_with_its_new_address(network: Path) -> None:
     (network / "node4" / "key.json").unlink()
     (network / "node4" / "password").unlink()
     key = create_node_key(network / "node4")
     assert read_network(network)[3].address == key.address
 
 
-def test_a_damaged_descriptor_describes_nobody(network: Path) -> None:
+def test_damaged_descriptor_yields_no_nodes(network: Path) -> None:
     for text in ("", "[]", "{}", json.dumps({"endpoints": [], "links": 3})):
         (network / "descriptor.json").write_text(text)
-        assert described_places(network) == {}
+        assert nodes_from_descriptor(network) == {}
 
 
 @pytest.mark.parametrize(
@@ -144,7 +149,7 @@ def test_a_damaged_descriptor_describes_nobody(network: Path) -> None:
         '[rpc]\nport = 2\n\n[p2p]\npeers = ["a", # anna\n"b"]\nport = 1 # as agreed\n',
     ],
 )
-def test_a_changed_setting_leaves_the_others_as_their_owner_wrote_them(
+def test_changing_a_setting_preserves_other_settings_and_comments(
     tmp_path: Path, written: str
 ) -> None:
     path = tmp_path / "node.toml"
@@ -158,7 +163,7 @@ def test_a_changed_setting_leaves_the_others_as_their_owner_wrote_them(
 
 
 @pytest.mark.parametrize("section", ["rpc", "p2p"])
-def test_only_a_port_that_is_taken_moves_and_everybody_is_told(
+def test_only_ports_in_use_are_reassigned_and_peers_are_updated(
     tmp_path: Path, section: str
 ) -> None:
     net = tmp_path / "my net"
@@ -173,7 +178,7 @@ def test_only_a_port_that_is_taken_moves_and_everybody_is_told(
 
     taken, kept = port_of(first.directory), port_of(second.directory)
     with socket.create_server(("127.0.0.1", taken)):
-        take_free_ports(net, section)
+        reassign_busy_ports(net, section)
     moved = port_of(first.directory)
     assert moved != taken
     assert port_of(second.directory) == kept
@@ -187,11 +192,11 @@ def test_only_a_port_that_is_taken_moves_and_everybody_is_told(
     assert (f":{moved}" in peer) is (section == "p2p")
 
     before = path.read_text()
-    take_free_ports(net, section)
+    reassign_busy_ports(net, section)
     assert path.read_text() == before, "its ports are free now, and stay"
 
 
-def test_a_network_whose_port_another_answers_at_is_not_started(tmp_path: Path) -> None:
+def test_network_does_not_start_when_its_port_is_in_use(tmp_path: Path) -> None:
     plan = NetworkPlan(validators=1, rpc_port=0, p2p_port=0, accounts=1)
     places = create_network(tmp_path / "net", plan)
     address = ("127.0.0.1", int(places[0].rpc_url.rpartition(":")[2]))
@@ -212,7 +217,7 @@ def damage(node: Path) -> None:
     (node / "state").write_text("torn")
 
 
-def test_a_quorum_starts_without_the_node_that_cannot(tmp_path: Path) -> None:
+def test_network_starts_with_a_damaged_node_if_a_quorum_remains(tmp_path: Path) -> None:
     net = tmp_path / "net"
     plan = NetworkPlan(validators=4, rpc_port=0, p2p_port=0, accounts=1)
     places = create_network(net, plan)
@@ -228,7 +233,9 @@ def test_a_quorum_starts_without_the_node_that_cannot(tmp_path: Path) -> None:
         start_background(net, places, keep_alive=False)
 
 
-def test_nodes_that_run_and_do_not_sign_are_no_quorum(tmp_path: Path) -> None:
+def test_running_nodes_that_cannot_sign_do_not_count_toward_quorum(
+    tmp_path: Path,
+) -> None:
     rows = [
         {
             "name": f"node{n}",
@@ -248,7 +255,7 @@ def test_nodes_that_run_and_do_not_sign_are_no_quorum(tmp_path: Path) -> None:
     )
 
 
-def test_a_moved_network_names_its_new_place(tmp_path: Path) -> None:
+def test_descriptor_paths_are_updated_after_network_is_moved(tmp_path: Path) -> None:
     plan = NetworkPlan(validators=1, rpc_port=0, p2p_port=0, accounts=1)
     create_network(tmp_path / "net", plan)
     before = json.loads((tmp_path / "net/descriptor.json").read_text())

@@ -5,13 +5,13 @@ from typing import Any
 
 from chandlery.node.config import load_config
 from chandlery.node.networks import roster
-from chandlery.node.networks.layout import NetworkPlan, NodePlace, create_network
-from chandlery.node.networks.repair import mend
+from chandlery.node.networks.layout import LocalNode, NetworkPlan, create_network
+from chandlery.node.networks.repair import repair_network
 
 TOKEN = "a-token-of-the-network"
 
 
-def created(directory: Path, validators: int, **plan: Any) -> list[NodePlace]:
+def created(directory: Path, validators: int, **plan: Any) -> list[LocalNode]:
     return create_network(
         directory, NetworkPlan(validators, rpc_port=0, p2p_port=0, accounts=0, **plan)
     )
@@ -24,14 +24,16 @@ def test_rebuilt_settings_keep_the_token_and_do_not_start_pruning(
     settings = {"rpc.token": TOKEN, "rpc.max_batch": 7}
     created(tmp_path, 2, settings=settings, node_settings={"node1": pruning})
     (tmp_path / "node2/node.toml").unlink()
-    assert len(mend(tmp_path)) == 1
+    assert len(repair_network(tmp_path)) == 1
     config = load_config(tmp_path / "node2", environment={})
     assert (config.rpc.token, config.rpc.max_batch) == (TOKEN, 7)
     assert config.storage.archive
     assert not (tmp_path / "node2/node.toml").stat().st_mode & 0o077
 
 
-def test_new_node_gets_a_token_if_each_node_has_its_own(tmp_path: Path) -> None:
+def test_added_node_gets_a_new_rpc_token_when_tokens_are_per_node(
+    tmp_path: Path,
+) -> None:
     own = {name: {"rpc.token": TOKEN + name} for name in ("node1", "node2")}
     places = created(tmp_path, 2, node_settings=own)
     settings = roster.common_settings([load_config(p.directory) for p in places])
@@ -39,14 +41,14 @@ def test_new_node_gets_a_token_if_each_node_has_its_own(tmp_path: Path) -> None:
     assert TOKEN not in settings["rpc.token"]
 
 
-def test_empty_peer_list_after_an_interrupted_change_is_not_damage(
+def test_repair_leaves_empty_peer_list_after_interrupted_change(
     tmp_path: Path,
 ) -> None:
     _, second = created(tmp_path, 2, settings={"rpc.token": TOKEN})
-    roster.retire(tmp_path, second)
+    roster.retire_node(tmp_path, second)
     (tmp_path / "removed/node2").rename(second.directory)
     path = tmp_path / "node1/node.toml"
     before = path.read_text()
-    assert mend(tmp_path) == []
+    assert repair_network(tmp_path) == []
     assert path.read_text() == before
     assert not path.stat().st_mode & 0o077

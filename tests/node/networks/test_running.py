@@ -10,15 +10,15 @@ from typing import Any
 
 import pytest
 
-from chandlery.common.installed import PYTHON_MODULE
-from chandlery.common.jsonrpc import RpcAnswerError, call
+from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.common.node_urls import configured_url
 from chandlery.common.timing import wait_until
 from chandlery.node.config import load_config
 from chandlery.node.networks.layout import read_node
-from chandlery.node.networks.membership import status_of
+from chandlery.node.networks.membership import node_status
 from chandlery.node.networks.supervisor import is_running, stop_background
-from chandlery.node.networks.voting import Ballots
+from chandlery.node.networks.voting import VoteReader
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 DEADLINE_S = 120.0
@@ -33,7 +33,7 @@ class Network:
 
     def command(self, line: str) -> list[str]:
         words = line.replace("NET", str(self.directory)).split()
-        return [*PYTHON_MODULE, "chandlery", *words]
+        return [*RUN_MODULE_COMMAND, "chandlery", *words]
 
     def run(self, line: str, code: int = 0) -> str:
         done = subprocess.run(
@@ -86,7 +86,7 @@ def net() -> Iterator[Network]:
             stop_background(network.directory)
 
 
-def test_overlapping_faults_stay_in_force_and_guard_membership_changes(
+def test_overlapping_faults_persist_and_restrict_membership_changes(
     net: Network,
 ) -> None:
     net.up("validators = 3\nblock_time = 0.3")
@@ -153,7 +153,7 @@ def test_interrupted_changes_are_finished_or_undone_after_a_restart(
 
     net.interrupt("network add NET", at="sends node3 ether")
     net.run("network remove NET node3")
-    assert Ballots(net.url("node1"), "latest").candidates() == []
+    assert VoteReader(net.url("node1"), "latest").candidates() == []
 
     net.interrupt("network remove NET node1", at="votes to remove")
     net.run("network remove NET node1")
@@ -191,20 +191,20 @@ def test_followers_do_not_count_towards_the_quorum_at_startup(net: Network) -> N
     assert net.status("node1")["role"] == "validator"
 
 
-def test_follower_that_cannot_sign_or_runs_unsupervised_is_left_alone(
+def test_remove_refuses_follower_running_outside_the_supervisor(
     net: Network,
 ) -> None:
     net.run("init NET --validators 1 --followers 1 --rpc-port 0 --p2p-port 0")
     (net.directory / "node2/safety.log").unlink()
     net.run("network up NET")
     assert "cannot sign" in net.run("network add NET node2", code=3)
-    assert Ballots(net.url("node1"), "latest").candidates() == []
+    assert VoteReader(net.url("node1"), "latest").candidates() == []
 
     net.run("fault NET kill node2")
     with subprocess.Popen(net.command("start NET/node2")) as node:
         try:
             place = read_node(net.directory / "node2")
-            wait_until(lambda: status_of(place), "node2", DEADLINE_S)
+            wait_until(lambda: node_status(place), "node2", DEADLINE_S)
             assert "stop it first" in net.run("network remove NET node2", code=3)
         finally:
             node.terminate()
@@ -240,7 +240,7 @@ def test_a_node_joins_a_network_that_has_pruned_its_first_blocks(net: Network) -
     def is_pruned() -> bool:
         try:
             call(net.url("node1"), "eth_getLogs", {"fromBlock": "0x1"})
-        except RpcAnswerError as error:
+        except RpcResponseError as error:
             return "pruned" in str(error)
         return False
 
@@ -250,7 +250,7 @@ def test_a_node_joins_a_network_that_has_pruned_its_first_blocks(net: Network) -
     net.wait_for_blocks("node1", "node2")
 
 
-def test_commands_take_a_directory_and_refuse_to_sign_for_another_chain(
+def test_commands_refuse_to_sign_for_another_chain(
     net: Network,
 ) -> None:
     net.up(f'validators = 1\n[nodes.all.rpc]\ntoken = "{TOKEN}"')

@@ -13,7 +13,7 @@ from chandlery.node.chain.genesis import GenesisAccount, load_genesis
 from chandlery.node.config import load_config
 from chandlery.node.networks import layout
 from chandlery.node.networks.alloc import read_alloc
-from chandlery.node.networks.mnemonic import MNEMONIC
+from chandlery.node.networks.mnemonic import DEFAULT_MNEMONIC
 from chandlery.node.networks.planning import check_matches
 from chandlery.node.networks.settings import read_balances, read_settings
 from chandlery.node.primitives.keccak import parse_address
@@ -33,7 +33,7 @@ rpc_port = 0
 p2p_port = 0
 block_time = 0.5
 hardfork = "Osaka"
-mnemonic = "{MNEMONIC}"
+mnemonic = "{DEFAULT_MNEMONIC}"
 accounts = 2
 alloc = "besu.json"
 
@@ -64,7 +64,7 @@ def network(config: Path) -> Path:
     return config.parent / "net"
 
 
-def test_network_file_shapes_genesis_and_nodes(network: Path, config: Path) -> None:
+def test_network_file_configures_genesis_and_nodes(network: Path, config: Path) -> None:
     genesis, places = load_genesis(network), layout.read_network(network)
     assert genesis.alloc[parse_address(CONTRACT)] == ACCOUNT
     assert genesis.alloc[parse_address(FRIEND)].balance == 15 * 10**17
@@ -102,7 +102,9 @@ def test_setting_that_contradicts_the_network_is_refused(
         check_matches(network, read_settings(None, {key: value}))
 
 
-def test_changed_alloc_is_refused(network: Path, tmp_path: Path) -> None:
+def test_changed_genesis_alloc_is_rejected_for_existing_network(
+    network: Path, tmp_path: Path
+) -> None:
     (tmp_path / "new.json").write_text(json.dumps({CONTRACT: {"balance": 1000}}))
     with pytest.raises(layout.NetworkError, match=f"another alloc .*{CONTRACT}"):
         check_matches(network, read_settings(None, {"alloc": tmp_path / "new.json"}))
@@ -122,14 +124,14 @@ def test_changed_alloc_is_refused(network: Path, tmp_path: Path) -> None:
         lambda text: f'"0x{gzip.compress(text.encode()).hex()}"\n'.encode(),
     ],
 )
-def test_alloc_gives_the_same_accounts_however_it_is_saved(
+def test_alloc_file_is_read_the_same_in_every_encoding(
     tmp_path: Path, document: object, save: Callable[[str], bytes]
 ) -> None:
     (tmp_path / "state").write_bytes(save(json.dumps(document, indent=1)))
     assert read_alloc(tmp_path / "state") == {parse_address(CONTRACT): ACCOUNT}
 
 
-def test_alloc_of_another_network_does_not_bring_its_validators(network: Path) -> None:
+def test_alloc_from_another_network_omits_its_validator_contract(network: Path) -> None:
     accounts = read_alloc(network / "genesis.json")
     assert VALIDATOR_CONTRACT not in accounts
     assert accounts[parse_address(CONTRACT)] == ACCOUNT
@@ -138,7 +140,7 @@ def test_alloc_of_another_network_does_not_bring_its_validators(network: Path) -
 @pytest.mark.parametrize(
     "amount", [1e-7, "0.0000001", "100 gwei", "100_000_000_000wei", "0x174876E800"]
 )
-def test_amount_is_exact_in_every_unit(amount: object) -> None:
+def test_balance_amounts_are_parsed_exactly_in_every_unit(amount: object) -> None:
     assert list(read_balances({FRIEND[2:]: amount}, "fund").values()) == [10**11]
 
 
@@ -167,7 +169,7 @@ def test_amount_is_exact_in_every_unit(amount: object) -> None:
         ("", {VALIDATOR_CONTRACT.hex(): {"code": "0x00"}}, "system contract"),
     ],
 )
-def test_bad_setting_is_named_and_creates_nothing(
+def test_invalid_setting_is_reported_and_no_directory_is_created(
     tmp_path: Path, text: str, alloc: object, cause: str
 ) -> None:
     (tmp_path / "a.json").write_text(json.dumps(alloc))
@@ -181,7 +183,7 @@ def test_bad_setting_is_named_and_creates_nothing(
 
 
 @pytest.mark.parametrize("name", ["net", "."])
-def test_interrupted_creation_leaves_nothing(
+def test_interrupted_network_creation_leaves_no_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     def interrupt(*_: object) -> None:
@@ -194,7 +196,7 @@ def test_interrupted_creation_leaves_nothing(
 
 
 @pytest.mark.system
-def test_fixture_runs_the_network_file_on_both_executors(
+def test_fixture_starts_network_from_config_file_with_both_executors(
     config: Path, make_qbft_network: Callable[..., QbftNetwork]
 ) -> None:
     nodes = {"node2": {"executor": {"kind": "pyevm"}}}

@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 from chandlery.common.processes.children import ControlError
-from chandlery.common.processes.control import CONTROL_SOCKET, call_control
+from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
 from chandlery.node.networks.supervisor import ManagedProcess, Supervisor
 
 DEADLINE_S = 20.0
@@ -33,7 +33,7 @@ class Running:
 
     def __init__(self, directory: Path, *processes: ManagedProcess) -> None:
         self.said: list[str] = []
-        self.socket = directory / CONTROL_SOCKET
+        self.socket = directory / CONTROL_SOCKET_FILE
         self.supervisor = Supervisor(directory, list(processes), self.said.append)
         self._ready = asyncio.Event()
         self.task = asyncio.create_task(self.supervisor.run(self._ready.set))
@@ -69,7 +69,7 @@ async def running(tmp_path: Path) -> AsyncIterator[Running]:
     await asyncio.wait_for(made.task, DEADLINE_S)
 
 
-async def test_stopping_ends_every_process_and_says_which(running: Running) -> None:
+async def test_shutdown_stops_and_lists_all_node_processes(running: Running) -> None:
     pids = [(await running.row(name))["pid"] for name in ("node1", "node2")]
     await running.call("shutdown")
     await asyncio.wait_for(running.task, DEADLINE_S)
@@ -87,19 +87,21 @@ async def test_a_killed_node_stays_down_until_restart(running: Running) -> None:
     assert row["restarts"] == 1
 
 
-async def test_a_kill_may_name_when_to_restart(running: Running) -> None:
+async def test_kill_with_restart_delay_restarts_the_node(running: Running) -> None:
     before = (await running.row("node1"))["pid"]
     await running.call("kill", component="node1", restart_after_s=0)
     await running.until("node1", lambda row: row["pid"] not in (None, before))
 
 
-async def test_a_kill_from_outside_stays_down_too(running: Running) -> None:
+async def test_externally_killed_node_is_not_restarted(running: Running) -> None:
     os.kill((await running.row("node2"))["pid"], signal.SIGKILL)
     await running.until("node2", lambda row: row["state"] == "dead")
     assert (await running.row("node1"))["state"] == "running"
 
 
-async def test_a_paused_node_is_stopped_and_goes_on(running: Running) -> None:
+async def test_pause_stops_the_node_process_and_resume_continues_it(
+    running: Running,
+) -> None:
     pid = (await running.row("node1"))["pid"]
     await running.call("pause", component="node1")
     assert (await running.row("node1"))["state"] == "paused"
@@ -114,21 +116,23 @@ async def test_a_paused_node_can_be_killed(running: Running) -> None:
     await running.until("node1", lambda row: row["state"] == "dead")
 
 
-async def test_wrong_requests_are_refused_with_what_is_known(running: Running) -> None:
+async def test_unknown_component_or_operation_is_rejected(running: Running) -> None:
     with pytest.raises(ControlError, match="there are: node1, node2"):
         await running.call("kill", component="node9")
     with pytest.raises(ControlError, match="unknown op 'dance'"):
         await running.call("dance")
 
 
-async def test_one_directory_has_one_supervisor(running: Running) -> None:
+async def test_second_supervisor_in_the_same_directory_is_rejected(
+    running: Running,
+) -> None:
     second = Running(running.socket.parent, process(running.socket.parent, "node1"))
     with pytest.raises(ControlError, match="another supervisor runs"):
         await asyncio.wait_for(second.task, DEADLINE_S)
 
 
 @pytest.mark.slow
-async def test_a_crash_is_restarted_and_its_cost_is_kept(tmp_path: Path) -> None:
+async def test_crashed_node_is_restarted(tmp_path: Path) -> None:
     marker = tmp_path / "crashed"
     program = (
         "import pathlib, signal, sys\n"
@@ -146,7 +150,7 @@ async def test_a_crash_is_restarted_and_its_cost_is_kept(tmp_path: Path) -> None
     await asyncio.wait_for(made.task, DEADLINE_S)
 
 
-async def test_disk_bytes_are_not_more_than_what_was_written(tmp_path: Path) -> None:
+async def test_reported_disk_writes_do_not_exceed_bytes_written(tmp_path: Path) -> None:
     program = (
         "import os, signal\n"
         f"with open({str(tmp_path / 'log')!r}, 'wb', 0) as file:\n"
@@ -164,7 +168,7 @@ async def test_disk_bytes_are_not_more_than_what_was_written(tmp_path: Path) -> 
     await asyncio.wait_for(made.task, DEADLINE_S)
 
 
-async def test_a_network_runs_where_there_is_no_linux(
+async def test_supervisor_works_without_linux_specific_apis(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without /proc and prctl, psutil finds the nodes and measures their
@@ -185,7 +189,7 @@ async def test_a_network_runs_where_there_is_no_linux(
     assert made.said[-1] == "stopped: node1"
 
 
-async def test_a_refusal_is_not_restarted(tmp_path: Path) -> None:
+async def test_node_exiting_with_code_3_is_not_restarted(tmp_path: Path) -> None:
     made = Running(tmp_path, process(tmp_path, "node1", "import sys; sys.exit(3)"))
     await made.ready()
     row = await made.until("node1", lambda row: row["state"] == "dead")
@@ -206,7 +210,7 @@ async def test_a_node_ends_when_its_supervisor_is_killed(tmp_path: Path) -> None
         "asyncio.run(supervisor.run(lambda: None))\n"
     )
     parent = await asyncio.create_subprocess_exec(sys.executable, "-c", program)
-    socket = tmp_path / CONTROL_SOCKET
+    socket = tmp_path / CONTROL_SOCKET_FILE
     pid = None
     async with asyncio.timeout(DEADLINE_S):
         while pid is None:
@@ -223,4 +227,4 @@ async def test_a_node_ends_when_its_supervisor_is_killed(tmp_path: Path) -> None
 
 def test_without_a_supervisor_the_error_says_how_to_start_one(tmp_path: Path) -> None:
     with pytest.raises(ControlError, match="chandlery network up"):
-        call_control(tmp_path / CONTROL_SOCKET, "list")
+        call_control(tmp_path / CONTROL_SOCKET_FILE, "list")

@@ -19,7 +19,7 @@ def add(node: Path, out: Path, *words: str):
     return called("node", "manifests", str(node), "--out", str(out), *words)
 
 
-def test_nodes_are_added_once_with_their_public_addresses(net, tmp_path) -> None:
+def test_descriptor_lists_each_node_once_with_its_public_address(net, tmp_path) -> None:
     out = tmp_path / "out"
     for name, host in (("node1", "old"), ("node2", "two"), ("node1", "one")):
         change_settings(net / name / "node.toml", {"public.port": 8080})

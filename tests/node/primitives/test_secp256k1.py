@@ -19,21 +19,21 @@ OTHER = PrivateKey(bytes.fromhex("46" * 32))
 DIGEST = keccak256(b"a message")
 
 
-def test_keccak_is_that_of_ethereum() -> None:
+def test_keccak256_of_empty_input_matches_ethereum() -> None:
     assert keccak256(b"").hex() == (
         "c5d2460186f7233c927e7db2dcc703c0e500b653ca82273b7bfad8045d85a470"
     )
 
 
 @given(st.integers(1, ORDER - 1))
-def test_addresses_are_those_of_another_implementation(secret: int) -> None:
+def test_derived_addresses_match_eth_account(secret: int) -> None:
     raw = secret.to_bytes(32, "big")
     expected = Account.from_key(raw).address
     assert "0x" + PrivateKey(raw).address.hex() == expected.lower()
 
 
 @given(st.binary(max_size=50))
-def test_a_signature_recovers_its_author(message: bytes) -> None:
+def test_signature_recovers_the_signer_address(message: bytes) -> None:
     digest = keccak256(message)
     signature = KEY.sign(digest)
     assert len(signature) == 65
@@ -43,7 +43,7 @@ def test_a_signature_recovers_its_author(message: bytes) -> None:
     assert recover(digest, signature, OTHER.address) == KEY.address
 
 
-def test_signing_is_deterministic_and_equals_another_implementation() -> None:
+def test_signing_is_deterministic_and_matches_eth_account() -> None:
     signature = KEY.sign(DIGEST)
     assert signature == KEY.sign(DIGEST)
     other = Account.unsafe_sign_hash(DIGEST, KEY.secret)
@@ -52,11 +52,11 @@ def test_signing_is_deterministic_and_equals_another_implementation() -> None:
     assert signature[64] == other.v - 27
 
 
-def test_another_digest_recovers_another_author() -> None:
+def test_recovery_with_another_digest_gives_another_address() -> None:
     assert recover(keccak256(b"another"), KEY.sign(DIGEST)) != KEY.address
 
 
-def test_the_other_half_of_s_is_refused() -> None:
+def test_signature_with_high_s_value_is_rejected() -> None:
     signature = KEY.sign(DIGEST)
     s = ORDER - int.from_bytes(signature[32:64], "big")
     upper = signature[:32] + s.to_bytes(32, "big") + bytes([1 - signature[64]])
@@ -78,7 +78,7 @@ def test_the_other_half_of_s_is_refused() -> None:
     ],
     ids=["empty", "no recovery id", "too long", "id 2", "id 27", "zeros", "r too big"],
 )
-def test_what_is_no_signature_is_refused(signature: bytes) -> None:
+def test_malformed_signature_is_rejected(signature: bytes) -> None:
     for likely in (None, KEY.address):
         with pytest.raises(SignatureError):
             recover(DIGEST, signature, likely)
@@ -89,12 +89,12 @@ def test_what_is_no_signature_is_refused(signature: bytes) -> None:
     [b"", bytes(31), bytes(33), bytes(32), ORDER.to_bytes(32, "big")],
     ids=["empty", "short", "long", "zero", "the order"],
 )
-def test_what_is_no_key_is_refused(secret: bytes) -> None:
+def test_invalid_private_key_is_rejected(secret: bytes) -> None:
     with pytest.raises(ValueError, match=r"32 bytes|greater than 0 and less than"):
         PrivateKey(secret)
 
 
-def test_a_key_does_not_show_its_secret() -> None:
+def test_private_key_repr_hides_the_secret() -> None:
     assert KEY.secret.hex() not in repr(KEY)
     assert KEY.address.hex() in repr(KEY)
 

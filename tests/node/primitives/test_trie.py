@@ -58,7 +58,7 @@ def oracle_root(content: dict) -> bytes:
 
 @given(BATCHES)
 @pytest.mark.slow
-def test_batches_give_the_roots_of_setting_key_by_key(batches):
+def test_batch_updates_give_the_same_root_as_py_trie(batches):
     store = Store()
     content: dict = {}
     for changes in batches:
@@ -70,7 +70,7 @@ def test_batches_give_the_roots_of_setting_key_by_key(batches):
 
 @given(BATCHES)
 @pytest.mark.slow
-def test_nodes_are_stored_under_their_hash_and_split_as_they_join(batches):
+def test_trie_nodes_round_trip_and_are_keyed_by_their_hash(batches):
     store = Store()
     for changes in batches:
         store.update(changes)
@@ -98,7 +98,7 @@ def test_older_roots_stay_readable(batches):
     st.dictionaries(st.binary(min_size=4, max_size=4), st.binary(min_size=1)),
     st.binary(min_size=4, max_size=4),
 )
-def test_a_proof_convinces_another_library_of_presence_and_absence(content, key):
+def test_py_trie_verifies_inclusion_and_exclusion_proofs(content, key):
     hashed = {keccak256(k): v for k, v in content.items()}
     store = Store()
     store.update(hashed)
@@ -128,7 +128,7 @@ def test_a_missing_node_is_an_error_and_not_an_empty_value():
         store.get(keccak256(b"\0"))
 
 
-def test_the_root_of_a_list_is_that_of_its_index_trie():
+def test_list_root_equals_root_of_trie_keyed_by_index():
     items = [bytes((n,)) * 50 for n in range(200)]
     oracle = HexaryTrie({})
     for at, item in enumerate(items):
@@ -153,7 +153,7 @@ def _bytes_of(text: str | None) -> bytes:
         ("hex_encoded_securetrie_test", True),
     ],
 )
-def test_public_vectors(name, secure):
+def test_trie_roots_match_public_vectors(name, secure):
     path = VECTORS / f"{name}.json"
     if not path.exists():
         pytest.skip("the public vectors are not beside the checkout")
@@ -171,12 +171,12 @@ def test_public_vectors(name, secure):
 # Lengths are checked at the boundary.
 
 
-def test_the_right_lengths_pass() -> None:
+def test_hash32_and_address_accept_correct_lengths() -> None:
     assert hash32(bytes(32)) == bytes(32)
     assert address(bytes(20)) == bytes(20)
 
 
-def test_other_lengths_are_refused() -> None:
+def test_hash32_and_address_reject_wrong_lengths() -> None:
     with pytest.raises(ValueError, match="32 bytes, got 31"):
         hash32(bytes(31))
     with pytest.raises(ValueError, match="20 bytes, got 21"):

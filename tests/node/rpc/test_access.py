@@ -17,7 +17,11 @@ from chandlery.common.ports import free_ports
 from chandlery.node.config import PublicConfig, RpcConfig
 from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.driver.heads import Topic
-from chandlery.node.rpc.access import CertificateUnusable, Hosts, RenewedCertificate
+from chandlery.node.rpc.access import (
+    CertificateUnusable,
+    HostAllowlist,
+    ReloadingCertificate,
+)
 from chandlery.node.rpc.dispatch import Dispatcher
 from chandlery.node.rpc.gate import SMALL_RESPONSE_BYTES
 from chandlery.node.rpc.server import RpcServer
@@ -58,11 +62,11 @@ class Served:
         self.session = session
         self.resets = 0
         self.waits = asyncio.Event()
-        self.go_on = asyncio.Event()
+        self.advance_checkout = asyncio.Event()
 
     async def wait(self, params: Any) -> int:
         self.waits.set()
-        await self.go_on.wait()
+        await self.advance_checkout.wait()
         return len(params[0])
 
     async def give(self, params: Any) -> str:
@@ -108,9 +112,7 @@ async def serving(**settings: Any) -> AsyncIterator[Served]:
             await server.stop()
 
 
-async def test_no_page_of_another_origin_commands_with_what_browsers_send_unasked() -> (
-    None
-):
+async def test_cross_origin_request_without_preflight_is_rejected() -> None:
     async with serving() as served:
         for headers in FOREIGN:
             for kind in UNASKED:
@@ -122,7 +124,7 @@ async def test_no_page_of_another_origin_commands_with_what_browsers_send_unaske
         assert served.resets == 0
 
 
-async def test_json_is_left_to_the_browser_which_asks_first() -> None:
+async def test_cross_origin_json_post_is_accepted_but_preflight_is_denied() -> None:
     """Wallets and development proxies forward requests with their own Origin header."""
     async with serving() as served:
         for headers in (*FOREIGN, {"Origin": "chrome-extension://nkbihfbeogaeaoeh"}):
@@ -136,7 +138,7 @@ async def test_json_is_left_to_the_browser_which_asks_first() -> None:
                 assert allowed == []
 
 
-async def test_programs_and_the_nodes_own_pages_send_what_they_like() -> None:
+async def test_same_origin_and_non_browser_requests_may_use_any_content_type() -> None:
     async with serving() as served:
         own = served.url.rstrip("/")
         kinds = (*UNASKED, *ASKED)
@@ -156,7 +158,7 @@ async def test_programs_and_the_nodes_own_pages_send_what_they_like() -> None:
         ("null", "null"),
     ],
 )
-async def test_a_listed_page_sends_what_it_likes_and_reads_every_answer(
+async def test_allowed_origin_gets_cors_headers_on_every_response(
     listed: str, origin: str
 ) -> None:
     headers = {"Origin": origin}
@@ -175,7 +177,7 @@ async def test_a_listed_page_sends_what_it_likes_and_reads_every_answer(
             assert answer.headers["Vary"] == "Origin"
 
 
-async def test_a_preflight_allows_a_listed_page_what_it_asks_for() -> None:
+async def test_preflight_from_allowed_origin_grants_requested_headers() -> None:
     asked = {
         "Origin": SHOP,
         "Access-Control-Request-Method": "POST",
@@ -194,7 +196,7 @@ async def test_a_preflight_allows_a_listed_page_what_it_asks_for() -> None:
     assert said["Access-Control-Allow-Private-Network"] == "true"
 
 
-async def test_the_log_tells_once_how_to_allow_a_page(
+async def test_blocked_origin_is_logged_once_with_cors_hint(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.WARNING)
@@ -206,7 +208,7 @@ async def test_the_log_tells_once_how_to_allow_a_page(
     assert "--cors" in caplog.text
 
 
-async def test_no_foreign_page_opens_a_websocket() -> None:
+async def test_cross_origin_websocket_is_rejected() -> None:
     async with serving() as served:
         for headers in FOREIGN:
             with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
@@ -228,9 +230,9 @@ async def test_no_foreign_page_opens_a_websocket() -> None:
         "[2001:db8::7]:8545",
     ],
 )
-def test_a_name_is_known_in_every_spelling(host: str) -> None:
+def test_allowed_host_matches_in_any_spelling(host: str) -> None:
     allowed = ("localhost", "127.0.0.1", "[::1]", "Node.Example:8545", "2001:db8::7")
-    assert Hosts(allowed).allow(host)
+    assert HostAllowlist(allowed).is_allowed(host)
 
 
 @pytest.mark.parametrize(
@@ -246,8 +248,8 @@ def test_a_name_is_known_in_every_spelling(host: str) -> None:
         "localhost..",
     ],
 )
-def test_other_names_that_lead_here_are_refused(host: str) -> None:
-    assert not Hosts(RpcConfig().allowed_hosts).allow(host)
+def test_unlisted_host_names_are_rejected(host: str) -> None:
+    assert not HostAllowlist(RpcConfig().allowed_hosts).is_allowed(host)
 
 
 TOKEN = "of the operator alone"
@@ -278,7 +280,7 @@ async def ask(url: str, method: str) -> tuple[int, Any, Any]:
         return answer.status, answer.headers, await answer.json()
 
 
-async def test_pages_of_any_origin_may_read_and_nothing_else(
+async def test_public_port_serves_any_origin_but_only_allowlisted_methods(
     service: RpcService,
 ) -> None:
     url = f"https://127.0.0.1:{service.public_port}"
@@ -301,7 +303,7 @@ async def test_pages_of_any_origin_may_read_and_nothing_else(
     assert (await ask(own, "eth_blockNumber"))[0] in (401, 403)
 
 
-async def test_a_browser_at_the_bare_address_is_led_to_a_page(
+async def test_browser_request_for_root_is_redirected_to_a_page(
     service: RpcService,
 ) -> None:
     browser = {"Accept": "text/html,*/*;q=0.8", "Authorization": f"Bearer {TOKEN}"}
@@ -339,10 +341,10 @@ async def _certificate(address: tuple[str, int]) -> bytes | None:
     return found
 
 
-def test_a_certificate_that_cannot_be_used_is_named(tmp_path: Path) -> None:
+def test_unusable_tls_certificate_error_names_the_cause(tmp_path: Path) -> None:
     create_certificate(tmp_path / "one")
     create_certificate(tmp_path / "two")
     for key, said in (("two/key.pem", "do not match"), ("none.pem", "No such file")):
         public = PublicConfig(certificate="one/cert.pem", key=key)
         with pytest.raises(CertificateUnusable, match=said):
-            RenewedCertificate(tmp_path, public)
+            ReloadingCertificate(tmp_path, public)

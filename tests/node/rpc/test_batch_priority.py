@@ -16,7 +16,7 @@ from chandlery.node.rpc.scheduler import (
     MAX_PROMOTED_READS,
     Priority,
     RequestScheduler,
-    Ticket,
+    RequestTicket,
     urgent_calls,
 )
 from chandlery.node.rpc.server import RpcServer
@@ -38,7 +38,7 @@ class HeldScheduler(RequestScheduler):
         self.refused: set[Priority] = set()
         self.released = asyncio.Event()
 
-    async def admit(self, ticket: Ticket) -> bool:
+    async def admit(self, ticket: RequestTicket) -> bool:
         if ticket.priority in self.refused:
             return False
         if ticket.priority is not Priority.TRANSACTION:
@@ -141,7 +141,7 @@ async def test_a_retry_is_requested_only_if_no_call_of_the_batch_ran(
     node: Node, scheduler: HeldScheduler, refused: set[Priority], retry_after_s: int
 ) -> None:
     scheduler.refused = refused
-    reply = await node.gate.answer(json.dumps(batch(SEND, "eth_call")).encode(), "")
+    reply = await node.gate.handle(json.dumps(batch(SEND, "eth_call")).encode(), "")
     assert reply.retry_after_s == retry_after_s
     assert node.ran == ([] if retry_after_s else [SEND])
 
@@ -166,14 +166,14 @@ async def test_a_batch_overtakes_queued_reads_in_the_real_scheduler() -> None:
     node = Node(RequestScheduler(sheds_load=True))
     messages = [*batch(*["eth_call"] * 200), batch("eth_call", *OF_ETHERS)]
     await asyncio.gather(
-        *(node.gate.answer(json.dumps(each).encode(), "") for each in messages)
+        *(node.gate.handle(json.dumps(each).encode(), "") for each in messages)
     )
     assert node.ran.index(SEND) < 100
 
 
 async def test_a_batch_keeps_its_order_where_no_load_is_shed() -> None:
     node = Node(RequestScheduler())
-    await node.gate.answer(json.dumps(batch("eth_call", SEND)).encode(), "")
+    await node.gate.handle(json.dumps(batch("eth_call", SEND)).encode(), "")
     assert node.ran == ["eth_call", SEND]
 
 

@@ -42,7 +42,7 @@ class Chain:
 
     async def ask(self, *params: Any, name: str = "eth_call") -> Any:
         request = {"jsonrpc": "2.0", "id": "a", "method": name, "params": params}
-        answer = await self.dispatcher.answer(json.dumps(request).encode())
+        answer = await self.dispatcher.handle(json.dumps(request).encode())
         assert answer is not None
         told = json.loads(answer)
         return told.get("result", told.get("error"))
@@ -53,7 +53,7 @@ def chain() -> Chain:
     return Chain()
 
 
-async def test_a_question_costs_once_a_block(chain: Chain) -> None:
+async def test_repeated_request_is_computed_once_per_block(chain: Chain) -> None:
     first = await chain.ask(ASKED, "latest")
     assert await chain.ask(dict(ASKED), "latest") == first
     assert len(chain.computed) == 1
@@ -63,7 +63,7 @@ async def test_a_question_costs_once_a_block(chain: Chain) -> None:
     assert await chain.ask(ASKED, "latest") == "0x3203"
 
 
-async def test_what_may_change_before_the_next_block_is_computed_each_time(
+async def test_pending_state_receipts_and_null_results_are_not_cached(
     chain: Chain,
 ) -> None:
     for _ in range(2):
@@ -73,7 +73,7 @@ async def test_what_may_change_before_the_next_block_is_computed_each_time(
     assert len(chain.computed) == 6
 
 
-async def test_an_answer_of_an_earlier_block_is_not_kept(chain: Chain) -> None:
+async def test_result_computed_for_an_earlier_block_is_not_cached(chain: Chain) -> None:
     chain.gate = asyncio.Event()
     slow = asyncio.create_task(chain.ask(ASKED))
     await asyncio.sleep(0)
@@ -83,20 +83,22 @@ async def test_an_answer_of_an_earlier_block_is_not_kept(chain: Chain) -> None:
     assert await chain.ask(ASKED) == "0x3202"
 
 
-async def test_errors_are_not_kept(chain: Chain) -> None:
+async def test_errors_are_not_cached(chain: Chain) -> None:
     for _ in range(2):
         assert (await chain.ask("bad"))["message"] == "execution reverted"
     assert len(chain.computed) == 2
 
 
-async def test_memory_is_bounded(chain: Chain, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_response_cache_is_bounded_in_bytes(
+    chain: Chain, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(cache, "MAX_CACHE_BYTES", 100)
     for data in ("0x01", "0x02", "0x01", "0x02", "0x02"):
         await chain.ask({**ASKED, "data": data})
     assert len(chain.computed) == 4  # Only the first response fits in the cache.
 
 
-async def test_a_batch_asks_its_bulk_handler_only_for_what_is_new(chain: Chain) -> None:
+async def test_batch_passes_only_cache_misses_to_bulk_handler(chain: Chain) -> None:
     async def call_many(raws: list[Any]) -> list[str]:
         return [await chain.call(raw) or "" for raw in raws]
 
@@ -107,7 +109,7 @@ async def test_a_batch_asks_its_bulk_handler_only_for_what_is_new(chain: Chain) 
     known, new = {"id": 1, "params": [ASKED]}, {"id": 2, "params": ["new"]}
     batch = json.dumps([{**request, **known}, {**request, **new}]).encode()
     for _ in range(2):
-        answers = json.loads(await chain.dispatcher.answer(batch) or b"")
+        answers = json.loads(await chain.dispatcher.handle(batch) or b"")
         assert [answer["result"] for answer in answers] == [first, "0x3102"]
     assert chain.computed == [[ASKED], ["new"]]
 
@@ -140,8 +142,8 @@ async def test_a_cached_result_gives_the_same_response_as_a_computed_one(
     cached.cache = ResponseCache(Chain())  # type: ignore[arg-type]
     for text in IDS * 2:
         body = form.replace("CALL", CALL).replace("ID", text).encode()
-        assert await cached.answer(body) == await plain.answer(body)
-    assert cached.requests == plain.requests
+        assert await cached.handle(body) == await plain.handle(body)
+    assert cached.request_counts == plain.request_counts
 
 
 def brief_calls(chain: Chain) -> list[bytes]:
@@ -156,7 +158,7 @@ def brief_calls(chain: Chain) -> list[bytes]:
     return tried
 
 
-async def test_a_brief_call_is_made_at_once_and_once_a_block(chain: Chain) -> None:
+async def test_cheap_call_runs_inline_and_is_cached_per_block(chain: Chain) -> None:
     tried = brief_calls(chain)
     assert [await chain.ask(ASKED) for _ in range(2)] == ["0x1", "0x1"]
     chain.block = b"2"
@@ -168,14 +170,14 @@ async def test_a_brief_call_is_made_at_once_and_once_a_block(chain: Chain) -> No
     assert len(tried) == 3
 
 
-async def test_cached_results_make_no_batch_larger_than_computed_ones(
+async def test_batch_response_size_limit_applies_to_cached_results(
     chain: Chain, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     request = {"jsonrpc": "2.0", "id": 1, "method": "eth_call", "params": [ASKED]}
-    one = await chain.dispatcher.answer(json.dumps(request).encode()) or b""
+    one = await chain.dispatcher.handle(json.dumps(request).encode()) or b""
     monkeypatch.setattr(dispatch, "MAX_BATCH_BYTES", 2 * len(one))
     body = json.dumps([request] * 3).encode()
-    last = json.loads(await chain.dispatcher.answer(body) or b"")[-1]
+    last = json.loads(await chain.dispatcher.handle(body) or b"")[-1]
     assert last["error"]["message"] == "response too large"
 
 
@@ -187,5 +189,5 @@ def test_the_pending_block_is_never_cached_however_it_is_spelt(
     for name, at in CACHEABLE_METHODS.items():
         if at is not None:
             before = ["0x1"] * at
-            assert keys.key(name, [*before, pending]) is None, name
-            assert keys.key(name, [*before, {"blockNumber": "latest"}]), name
+            assert keys.cache_key(name, [*before, pending]) is None, name
+            assert keys.cache_key(name, [*before, {"blockNumber": "latest"}]), name

@@ -45,7 +45,7 @@ async def misuse(ask: Asker, method: str, *params: Any) -> str:
 
 
 @pytest.mark.parametrize(("method", "params"), READS)
-async def test_a_read_names_what_is_not_there(
+async def test_state_read_at_unknown_block_returns_header_not_found(
     ask: Asker, method: str, params: list[Any]
 ) -> None:
     for future in ("0x1", {"blockNumber": "0x1"}, hex(2**64 - 1)):
@@ -56,7 +56,7 @@ async def test_a_read_names_what_is_not_there(
 
 
 @pytest.mark.parametrize(("method", "params"), READS)
-async def test_a_read_tells_a_pruned_state_from_one_too_far_back(
+async def test_state_read_error_distinguishes_pruned_from_too_old(
     ask: Asker, method: str, params: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def pruned(_: bytes) -> NoReturn:
@@ -73,7 +73,7 @@ async def test_a_read_tells_a_pruned_state_from_one_too_far_back(
     assert said == "the state of block 0 lies too far back: ask for newer"
 
 
-async def test_blocks_that_are_not_there_are_null(ask: Asker) -> None:
+async def test_queries_for_unknown_blocks_return_null(ask: Asker) -> None:
     for method in ("eth_getBlockByNumber", "eth_getBlockByHash"):
         wanted = "0x9" if method.endswith("Number") else NO_HASH
         assert await ask(method, wanted, False) is None
@@ -81,7 +81,7 @@ async def test_blocks_that_are_not_there_are_null(ask: Asker) -> None:
     assert await ask("eth_getBlockTransactionCountByNumber", "0x9") is None
 
 
-async def test_fees_beyond_the_head_and_logs_of_no_block_are_refused(
+async def test_fee_history_and_logs_for_unknown_blocks_are_rejected(
     ask: Asker,
 ) -> None:
     said = await refusal(ask, "eth_feeHistory", "0x1", "0x9", [])
@@ -101,14 +101,14 @@ async def test_fees_beyond_the_head_and_logs_of_no_block_are_refused(
         ),
     ],
 )
-async def test_a_range_of_logs_is_never_cut_short(
+async def test_invalid_log_range_is_rejected_instead_of_truncated(
     ask: Asker, wanted: dict[str, str], said: str
 ) -> None:
     assert (await misuse(ask, "eth_getLogs", wanted)).startswith(said)
     assert await ask("eth_getLogs", {"fromBlock": "0x0", "toBlock": "0x0"}) == []
 
 
-async def test_words_of_storage_that_no_slot_has_are_named(ask: Asker) -> None:
+async def test_invalid_storage_key_error_names_the_cause(ask: Asker) -> None:
     said = await misuse(ask, "eth_getStorageAt", AT, "0xasdf", "latest")
     assert said == 'invalid hex in storage key: "0xasdf"'
     long = "0x" + "0" * 65
@@ -119,7 +119,7 @@ async def test_words_of_storage_that_no_slot_has_are_named(ask: Asker) -> None:
     assert await misuse(ask, "eth_getStorageValues", {}, "latest") == "empty request"
 
 
-async def test_numbers_and_hashes_without_a_prefix_are_refused(ask: Asker) -> None:
+async def test_hex_parameters_without_0x_prefix_are_rejected(ask: Asker) -> None:
     said = await misuse(ask, "debug_getRawBlock", "2")
     assert said == "invalid argument 0: hex string without 0x prefix"
     said = await misuse(ask, "debug_getRawTransaction", "10" * 32)

@@ -34,7 +34,7 @@ def dispatcher() -> Dispatcher:
 
 async def ask(dispatcher: Dispatcher, body: Any) -> Any:
     raw = body if isinstance(body, bytes) else orjson.dumps(body)
-    answer = await dispatcher.answer(raw)
+    answer = await dispatcher.handle(raw)
     return None if answer is None else orjson.loads(answer)
 
 
@@ -48,7 +48,7 @@ async def test_a_request_is_answered_with_its_id(dispatcher: Dispatcher) -> None
         assert answer == {"jsonrpc": "2.0", "id": name, "result": [7]}
 
 
-async def test_a_notification_gets_no_answer(dispatcher: Dispatcher) -> None:
+async def test_notification_gets_no_response(dispatcher: Dispatcher) -> None:
     body = request()
     del body["id"]
     assert await ask(dispatcher, body) is None
@@ -58,7 +58,7 @@ async def test_a_notification_gets_no_answer(dispatcher: Dispatcher) -> None:
 @pytest.mark.parametrize(
     "body", [b"", b"{", b"\xff", b"[" * 5_000, b'{"jsonrpc":"2.0",}', b"NaN"]
 )
-async def test_what_is_not_json_is_a_parse_error(
+async def test_invalid_json_returns_parse_error(
     dispatcher: Dispatcher, body: bytes
 ) -> None:
     answer = await ask(dispatcher, body)
@@ -80,13 +80,13 @@ async def test_what_is_not_json_is_a_parse_error(
         {"jsonrpc": "2.0", "id": True, "method": "echo"},
     ],
 )
-async def test_a_wrong_envelope_is_an_invalid_request(
+async def test_malformed_envelope_returns_invalid_request(
     dispatcher: Dispatcher, body: Any
 ) -> None:
     assert (await ask(dispatcher, body))["error"]["code"] == -32600
 
 
-async def test_an_unknown_method_is_named(dispatcher: Dispatcher) -> None:
+async def test_unknown_method_error_names_the_method(dispatcher: Dispatcher) -> None:
     answer = await ask(dispatcher, request("eth_nope"))
     assert answer["error"] == {
         "code": -32601,
@@ -94,12 +94,12 @@ async def test_an_unknown_method_is_named(dispatcher: Dispatcher) -> None:
     }
 
 
-async def test_an_error_of_a_method_keeps_its_data(dispatcher: Dispatcher) -> None:
+async def test_method_error_response_includes_its_data(dispatcher: Dispatcher) -> None:
     answer = await ask(dispatcher, request("refuse"))
     assert answer["error"] == {"code": -32000, "message": "no", "data": "0x01"}
 
 
-async def test_a_bug_in_a_method_is_logged_and_answered(
+async def test_unexpected_exception_returns_internal_error(
     dispatcher: Dispatcher, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.CRITICAL):
@@ -133,16 +133,16 @@ async def test_empty_and_oversized_batches_are_refused(dispatcher: Dispatcher) -
     ],
 )
 @pytest.mark.parametrize("request_id", [42, "a"])
-async def test_a_request_that_is_too_large_to_parse_is_refused_under_its_id(
+async def test_oversized_request_error_includes_the_request_id(
     dispatcher: Dispatcher, order: tuple[str, ...], request_id: Any
 ) -> None:
-    many = [{"id": 7}, *[0] * dispatch.MAX_VALUES, {"a": 1, "id": 7}]
+    many = [{"id": 7}, *[0] * dispatch.MAX_JSON_VALUES, {"a": 1, "id": 7}]
     members = request(id=request_id, params=many)
     answer = await ask(dispatcher, {name: members[name] for name in order})
     assert (answer["id"], answer["error"]["code"]) == (request_id, -32600)
 
 
-async def test_a_batch_lets_other_work_run_before_each_call() -> None:
+async def test_batch_yields_to_other_work_before_each_call() -> None:
     steps: list[str] = []
 
     async def call(params: Any) -> None:
@@ -152,14 +152,14 @@ async def test_a_batch_lets_other_work_run_before_each_call() -> None:
         steps.append("proceed")
 
     body = orjson.dumps([request("call", id=number) for number in range(100)])
-    await Dispatcher({"call": call}, 100).answer(body, None, proceed)
+    await Dispatcher({"call": call}, 100).handle(body, None, proceed)
     assert steps.count("call") == 100
     assert ("call", "call") not in pairwise(steps)
 
 
 async def test_requests_are_counted_by_method(dispatcher: Dispatcher) -> None:
     await ask(dispatcher, [request(), request(), request("nope")])
-    assert dispatcher.requests == {"echo": 2, "unknown": 1}
+    assert dispatcher.request_counts == {"echo": 2, "unknown": 1}
 
 
 async def ones(params: list[Any]) -> list[Any]:
@@ -172,9 +172,7 @@ async def explode(params: list[Any]) -> list[Any]:
     raise ZeroDivisionError
 
 
-async def test_requests_of_a_bulk_method_are_answered_in_one_call_and_in_order() -> (
-    None
-):
+async def test_bulk_method_requests_are_handled_together_and_keep_order() -> None:
     dispatcher = Dispatcher({"echo": echo, "many": echo}, 5, {"many": ones})
     notice = request("many", params=[9])
     del notice["id"]
@@ -192,10 +190,10 @@ async def test_requests_of_a_bulk_method_are_answered_in_one_call_and_in_order()
     assert answers[0]["error"]["message"] == "no"
     assert [answers[1]["result"], answers[2]["result"]] == [[7], [3, 5]]
     assert answers[3]["error"]["code"] == -32600
-    assert dispatcher.requests == {"many": 3, "echo": 1}
+    assert dispatcher.request_counts == {"many": 3, "echo": 1}
 
 
-async def test_a_bug_in_a_bulk_method_answers_every_request(
+async def test_bulk_handler_exception_fails_each_request_with_internal_error(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     dispatcher = Dispatcher({"many": echo}, 5, {"many": explode})
@@ -204,7 +202,7 @@ async def test_a_bug_in_a_bulk_method_answers_every_request(
     assert [answer["error"]["code"] for answer in answers] == [-32603, -32603]
 
 
-async def test_a_method_that_is_replaced_has_no_bulk_handler_any_more() -> None:
+async def test_replacing_a_method_removes_its_bulk_handler() -> None:
     dispatcher = Dispatcher({"many": refuse}, 5, {"many": ones})
     dispatcher.extend({"many": echo})
     assert (await ask(dispatcher, [request("many")]))[0]["result"] == [7]
@@ -220,10 +218,10 @@ async def deep(params: Any) -> Any:
 
 
 @pytest.mark.parametrize("depth", [1, 99, 100, 101, 126, 128, 1_100])
-async def test_an_answer_may_be_as_deep_as_the_deepest_calls(depth: int) -> None:
+async def test_deeply_nested_call_trace_is_serialized(depth: int) -> None:
     dispatcher = Dispatcher({"deep": deep}, 3)
     body = orjson.dumps(request("deep", params=[depth]))
-    answer = await dispatcher.answer(body)
+    answer = await dispatcher.handle(body)
     assert answer is not None
     # Unwrap it manually, as no parser goes this deep.
     for at in reversed(range(1, depth)):
@@ -234,7 +232,7 @@ async def test_an_answer_may_be_as_deep_as_the_deepest_calls(depth: int) -> None
     assert answer.startswith(b'{"jsonrpc":"2.0","id":1,"result":{"calls":[')
 
 
-async def test_a_batch_has_room_for_answers_of_so_many_bytes(
+async def test_batch_response_is_limited_in_bytes(
     monkeypatch: pytest.MonkeyPatch, dispatcher: Dispatcher
 ) -> None:
     monkeypatch.setattr(dispatch, "MAX_BATCH_BYTES", 1_500)
@@ -249,7 +247,7 @@ async def test_a_batch_has_room_for_answers_of_so_many_bytes(
     assert "error" in third
 
 
-async def test_slow_reads_of_a_batch_take_turns_and_have_their_time(
+async def test_batch_requests_run_sequentially_within_a_time_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     running: list[int] = []
@@ -265,7 +263,7 @@ async def test_slow_reads_of_a_batch_take_turns_and_have_their_time(
     methods = ("eth_call", "debug_traceCall", "eth_call")
     batch = [request(name, id=at, params=[at]) for at, name in enumerate(methods)]
     assert [answer["result"] for answer in await ask(slow, batch)] == [0, 1, 2]
-    monkeypatch.setattr(dispatch, "BATCH_TIME_S", 0)
+    monkeypatch.setattr(dispatch, "BATCH_TIME_LIMIT_S", 0)
     answers = await ask(slow, batch)
     assert [answer["error"]["code"] for answer in answers] == [-32002] * 3
 
@@ -288,12 +286,12 @@ ADDRESS = "0x" + "cd" * 20
         ({"blockHash": HASH}, BlockId(digest=bytes.fromhex(HASH[2:]))),  # type: ignore[arg-type]
     ],
 )
-def test_block_ids_of_every_form_are_understood(value: Any, expected: BlockId) -> None:
+def test_all_block_id_forms_are_parsed(value: Any, expected: BlockId) -> None:
     assert parse_block_id(value, "argument 0") == expected
 
 
 @pytest.mark.parametrize("value", ["newest", "", "0x", "12", [], {}, True, -1, None])
-def test_other_block_ids_are_refused(value: Any) -> None:
+def test_malformed_block_id_is_rejected(value: Any) -> None:
     with pytest.raises(RpcError) as caught:
         parse_block_id(value, "argument 0")
     assert caught.value.code == INVALID_PARAMS
@@ -310,18 +308,18 @@ def test_a_storage_key_above_32_bytes_is_refused() -> None:
 
 
 @pytest.mark.parametrize("value", ["0x123", "12", "0xzz", 5, None, "0x12\n"])
-def test_data_must_be_whole_prefixed_bytes(value: Any) -> None:
+def test_data_parameter_must_be_prefixed_hex_of_even_length(value: Any) -> None:
     with pytest.raises(RpcError, match="argument 0"):
         Params([value], 1).data(0)
 
 
-def test_an_address_has_20_bytes() -> None:
+def test_address_parameter_must_be_20_bytes() -> None:
     assert Params([ADDRESS], 1).address(0) == bytes.fromhex(ADDRESS[2:])
     with pytest.raises(RpcError, match="want 40"):
         Params([HASH], 1).address(0)
 
 
-def test_missing_and_surplus_arguments_are_named() -> None:
+def test_missing_or_extra_arguments_are_reported() -> None:
     with pytest.raises(RpcError, match="missing value for required argument 1"):
         Params([ADDRESS], 2).data(1)
     with pytest.raises(RpcError, match="too many arguments, want at most 1"):
@@ -334,14 +332,14 @@ def test_missing_and_surplus_arguments_are_named() -> None:
     ("given", "waits_ms"),
     [(None, 30_000), (0, 30_000), (-1, 30_000), ("0x5", 5), (600_000, 300_000)],
 )
-def test_a_receipt_timeout_out_of_range_means_the_nodes_own(
+def test_out_of_range_receipt_timeout_falls_back_to_default(
     given: Any, waits_ms: int
 ) -> None:
     """EIP-7966 specifies this behaviour."""
     assert receipt_timeout_ms(Params(["0x", given], 2)) == waits_ms
 
 
-def test_a_quantity_above_its_bound_is_refused() -> None:
+def test_quantity_above_its_maximum_is_rejected() -> None:
     assert Params(["0xff"], 1).quantity(0, 255) == 255
     with pytest.raises(RpcError, match="out of range"):
         Params(["0x100"], 1).quantity(0, 255)

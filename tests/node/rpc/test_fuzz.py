@@ -295,7 +295,7 @@ NAMED = [*range(-32700, -32599), *range(-32099, -31999), *range(-38099, -37999)]
 
 
 async def check(ask: Asker, raw: bytes, extra: Methods) -> None:
-    answer = await ask.node.dispatcher.answer(raw, extra)
+    answer = await ask.node.dispatcher.handle(raw, extra)
     if answer is None:
         return  # a notification
     found = json.loads(answer)
@@ -314,12 +314,12 @@ def _check_error(error: dict[str, Any]) -> None:
 
 
 @pytest.mark.timeout(600)
-async def test_no_body_is_answered_with_an_internal_error(executor: str) -> None:
+async def test_fuzzed_requests_never_cause_an_internal_error(executor: str) -> None:
     random = Random(f"{SEED}/{executor}")
     async with dev_chain() as ask:
         # Include the two extra methods of WebSocket connections.
         subscriptions = Subscriptions(ask.node.chain, lambda _: None, BODIES)
-        extra = subscriptions.table()
+        extra = subscriptions.method_table()
         methods = sorted({*ask.node.dispatcher.methods, *extra})
         for at in range(BODIES):
             raw = body(random, methods)
@@ -327,7 +327,7 @@ async def test_no_body_is_answered_with_an_internal_error(executor: str) -> None
                 await check(ask, raw, extra)
             except AssertionError as error:
                 raise AssertionError(f"body {at}: {error}: {raw[:2_000]!r}") from None
-        head = await ask.node.dispatcher.answer(
+        head = await ask.node.dispatcher.handle(
             b'{"jsonrpc":"2.0","id":1,"method":"eth_blockNumber"}'
         )
     assert head is not None

@@ -15,7 +15,7 @@ from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.rpc import gate as gate_module
 from chandlery.node.rpc.dispatch import Dispatcher
 from chandlery.node.rpc.gate import RequestGate
-from chandlery.node.rpc.scheduler import Priority, RequestScheduler, Ticket
+from chandlery.node.rpc.scheduler import Priority, RequestScheduler, RequestTicket
 from tests.node.rpc.test_access import ASK, Served, serving
 
 TOKEN = "a-token-that-nobody-guesses"
@@ -35,7 +35,7 @@ async def post(served: Served, message: Any) -> aiohttp.ClientResponse:
     return await served.post({}, "application/json", json.dumps(message).encode())
 
 
-async def test_each_call_of_a_batch_is_charged_and_the_debt_is_announced() -> None:
+async def test_rate_limit_counts_each_batch_call_and_sets_retry_after() -> None:
     async with serving(rate_per_s=2) as served:
         assert (await post(served, [call(n) for n in range(9)])).status == 200
         notification = {"jsonrpc": "2.0", "method": "reset"}
@@ -47,7 +47,7 @@ async def test_each_call_of_a_batch_is_charged_and_the_debt_is_announced() -> No
         assert served.server.gate.refusals == {"rate": 1}
 
 
-async def test_every_refusal_on_a_websocket_carries_its_id(
+async def test_websocket_rejections_include_the_request_id(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(gate_module, "MAX_REQUESTS_BYTES", 1)
@@ -68,7 +68,7 @@ async def test_every_refusal_on_a_websocket_carries_its_id(
             await socket.send_json(message)
             answer = await socket.receive_json()
             assert answer["id"] == message["id"]
-            expected = gate_module.REFUSALS.get(message["id"])
+            expected = gate_module.REFUSAL_MESSAGES.get(message["id"])
             assert answer.get("error", {}).get("message") == expected
 
 
@@ -79,14 +79,12 @@ class Full(RequestScheduler):
         super().__init__()
         self.asked: list[Priority] = []
 
-    async def admit(self, ticket: Ticket) -> bool:
+    async def admit(self, ticket: RequestTicket) -> bool:
         self.asked.append(ticket.priority)
         return False
 
 
-async def test_priority_follows_the_parsed_method_and_overload_is_refused_by_id() -> (
-    None
-):
+async def test_priority_uses_parsed_method_and_overload_error_keeps_id() -> None:
     scheduler = Full()
     gate = RequestGate(Dispatcher({}, 9), 99, scheduler)
     sending = call(1, "eth_sendRawTransaction", "0x" + "00" * 500)
@@ -94,7 +92,7 @@ async def test_priority_follows_the_parsed_method_and_overload_is_refused_by_id(
         call("eth_sendRawTransaction", "eth_getBalance"),
         {"params": sending["params"], **sending},
     ):
-        reply = await gate.answer(json.dumps(message).encode(), "")
+        reply = await gate.handle(json.dumps(message).encode(), "")
         assert reply.retry_after_s == 1
         assert json.loads(reply.body or b"")["id"] == message["id"]
     assert scheduler.asked == [Priority.READ, Priority.TRANSACTION]
@@ -116,7 +114,7 @@ async def test_priority_follows_the_parsed_method_and_overload_is_refused_by_id(
     ],
     ids=["no proxy", "another proxy", "trusted", "forged", "two proxies", "no address"],
 )
-async def test_only_a_trusted_proxy_names_the_client(
+async def test_x_forwarded_for_is_used_only_from_trusted_proxies(
     trusted: tuple[str, ...], forwarded: list[str], statuses: list[int]
 ) -> None:
     async with serving(rate_per_s=1, trusted_proxies=trusted) as served:
@@ -134,7 +132,7 @@ async def test_only_a_trusted_proxy_names_the_client(
     ],
     ids=["HAProxy", "nginx", "Kubernetes", "HEAD"],
 )
-async def test_health_checks_need_no_known_host_and_no_token(
+async def test_health_checks_bypass_host_and_token_checks(
     probe: bytes, status: int
 ) -> None:
     async with serving(token=TOKEN) as served:

@@ -18,7 +18,7 @@ from chandlery.node.rpc.gate import (
     MAX_UNREAD_BYTES,
     SMALL_REQUEST_BYTES,
     SMALL_RESPONSE_BYTES,
-    UnreadResponses,
+    ResponseMemoryBudget,
 )
 from tests.node.rpc.test_access import Served, serving
 from tests.node.transport.loopback import eventually
@@ -80,7 +80,7 @@ async def client(served: Served) -> AsyncIterator[Client]:
     writer.close()
 
 
-async def test_pipelined_requests_of_every_form_are_answered_in_their_order(
+async def test_pipelined_requests_are_answered_in_order(
     client: Client,
 ) -> None:
     random = Random(7)
@@ -110,9 +110,7 @@ async def test_pipelined_requests_of_every_form_are_answered_in_their_order(
 
 
 @pytest.mark.parametrize("is_split", [False, True])
-async def test_an_offer_of_http_2_is_ignored_as_javas_client_needs(
-    client: Client, is_split: bool
-) -> None:
+async def test_http_2_upgrade_header_is_ignored(client: Client, is_split: bool) -> None:
     for number in (1, 2):
         whole = post(
             body(number), "Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c"
@@ -124,7 +122,7 @@ async def test_an_offer_of_http_2_is_ignored_as_javas_client_needs(
         assert (await client.answer())[1]["id"] == number
 
 
-async def test_who_expects_leave_to_send_gets_it_or_hears_why_not(
+async def test_expect_100_continue_is_granted_or_rejected_before_the_body(
     client: Client, served: Served
 ) -> None:
     content = body(5)
@@ -138,7 +136,7 @@ async def test_who_expects_leave_to_send_gets_it_or_hears_why_not(
     assert (await client.answer())[0] == 403
 
 
-async def test_who_sends_too_much_can_read_that_it_did(
+async def test_oversized_body_gets_a_readable_413_response(
     client: Client, served: Served
 ) -> None:
     most = RpcConfig().max_body_bytes
@@ -148,7 +146,7 @@ async def test_who_sends_too_much_can_read_that_it_did(
     assert f"larger than {most} bytes" in str(answer["error"])
 
 
-async def test_a_body_that_does_not_come_is_not_waited_for(
+async def test_incomplete_body_times_out_with_408(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http_module, "BODY_TIMEOUT_S", 0.01)
@@ -157,12 +155,12 @@ async def test_a_body_that_does_not_come_is_not_waited_for(
     assert await client.reader.read() == b""
 
 
-async def test_a_second_host_is_no_name_that_is_allowed(client: Client) -> None:
+async def test_duplicate_host_header_is_rejected(client: Client) -> None:
     client.writer.write(post(body(1), "Host: localhost"))
     assert (await client.answer())[0] == 400
 
 
-async def test_http_1_0_is_told_whether_the_connection_stays(client: Client) -> None:
+async def test_http_1_0_keep_alive_is_used_only_when_requested(client: Client) -> None:
     old = post(body(3)).replace(b"HTTP/1.1", b"HTTP/1.0")
     kept = old.replace(b"Host", b"Connection: Keep-Alive\r\nHost", 1)
     client.writer.write(kept)
@@ -177,7 +175,7 @@ MOST = 4 * SMALL_REQUEST_BYTES
 HEAD = f"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: {MOST}\r\n\r\n".encode()
 
 
-async def test_what_slow_senders_hold_together_is_bounded(
+async def test_total_memory_of_partial_request_bodies_is_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(gate_module, "MAX_REQUESTS_BYTES", 3 * SMALL_REQUEST_BYTES)
@@ -205,7 +203,7 @@ async def test_what_slow_senders_hold_together_is_bounded(
         assert bodies.held_bytes == 0
 
 
-async def test_a_large_request_counts_until_it_is_answered(
+async def test_large_request_counts_toward_memory_limit_until_answered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(gate_module, "MAX_REQUESTS_BYTES", SMALL_REQUEST_BYTES)
@@ -220,7 +218,7 @@ async def test_a_large_request_counts_until_it_is_answered(
             await socket.send_bytes(body)
             refused = await socket.receive_json()
             assert "too many large requests" in refused["error"]["message"]
-            served.go_on.set()
+            served.advance_checkout.set()
             assert (await first).status == 200
             for _ in range(2):
                 await socket.send_bytes(body)
@@ -234,7 +232,7 @@ ROOM = 1_000
 
 
 @pytest.fixture
-async def held() -> AsyncIterator[tuple[UnreadResponses, str]]:
+async def held() -> AsyncIterator[tuple[ResponseMemoryBudget, str]]:
     """Yield the unread-response tracker and URL of a server that returns any size."""
     async with serving() as served:
         yield served.server.gate.responses, served.url
@@ -254,14 +252,14 @@ async def ask(url: str, size: int) -> asyncio.StreamWriter:
     return writer
 
 
-async def until_held(counted: UnreadResponses, count: int) -> None:
+async def until_held(counted: ResponseMemoryBudget, count: int) -> None:
     async with asyncio.timeout(20):
         while not count <= counted.held_bytes <= count + ROOM:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
 
-async def test_what_is_not_read_leaves_room_for_small_answers_only(
-    held: tuple[UnreadResponses, str], monkeypatch: pytest.MonkeyPatch
+async def test_only_small_responses_are_sent_when_unread_bytes_hit_the_limit(
+    held: tuple[ResponseMemoryBudget, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gate_module, "MAX_UNREAD_BYTES", LARGE + SMALL_RESPONSE_BYTES)
     counted, url = held
@@ -281,10 +279,10 @@ async def test_what_is_not_read_leaves_room_for_small_answers_only(
             assert len(await response.read()) > MAX_UNREAD_BYTES
 
 
-async def test_who_reads_no_more_loses_the_connection(
-    held: tuple[UnreadResponses, str], monkeypatch: pytest.MonkeyPatch
+async def test_client_that_stops_reading_is_disconnected(
+    held: tuple[ResponseMemoryBudget, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(http_module, "PIECE_TIME_S", 0.1)
+    monkeypatch.setattr(http_module, "CHUNK_TIMEOUT_S", 0.1)
     counted, url = held
     idle = await ask(url, LARGE)
     await until_held(counted, LARGE)
@@ -379,7 +377,7 @@ async def http_connections_ask(port: int) -> None:
 
 
 @pytest.mark.parametrize("name", NO_REQUESTS)
-async def test_what_is_no_request_is_refused_in_json_and_not_logged(
+async def test_malformed_http_gets_a_json_error_and_is_not_logged(
     port: int, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     status, body = await told(port, NO_REQUESTS[name])
@@ -393,7 +391,7 @@ async def test_what_is_no_request_is_refused_in_json_and_not_logged(
 
 
 @pytest.mark.parametrize("name", NO_REQUESTS)
-async def test_a_refused_client_holds_no_connection_once_it_has_left(
+async def test_rejected_client_releases_connection_and_memory(
     served: Served, name: str
 ) -> None:
     await told(served.server.port, NO_REQUESTS[name])
@@ -401,22 +399,22 @@ async def test_a_refused_client_holds_no_connection_once_it_has_left(
     assert served.server.gate.requests.held_bytes == 0
 
 
-async def test_a_fault_of_the_node_is_logged_and_answered_with_status_500(
+async def test_internal_exception_is_logged_and_returns_status_500(
     served: Served, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(served.server.gate, "answer", lambda *_: 1 // 0)
+    monkeypatch.setattr(served.server.gate, "handle", lambda *_: 1 // 0)
     status, answer = await told(served.server.port, post(body(1)))
     assert (status, json.loads(answer)["error"]["code"]) == (500, -32603)
     assert "ZeroDivisionError" in caplog.text
     await eventually(lambda: not served.server.connections)
 
 
-async def test_a_client_that_has_shut_down_its_side_is_answered(served: Served) -> None:
+async def test_half_closed_connection_still_gets_its_responses(served: Served) -> None:
     found = await everything(served.server.port, post(body(1)) + post(body(2)))
     assert found.count(b"HTTP/1.1 200 ") == 2
 
 
-async def test_a_compressed_body_counts_with_its_decompressed_size(
+async def test_compressed_body_is_charged_at_its_decompressed_size(
     served: Served, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gate_module, "MAX_REQUESTS_BYTES", 1_000_000)
@@ -425,12 +423,12 @@ async def test_a_compressed_body_counts_with_its_decompressed_size(
     client.writer.write(packed)
     await served.waits.wait()
     assert (await told(served.server.port, packed))[0] == 429
-    served.go_on.set()
+    served.advance_checkout.set()
     assert (await client.answer())[0] == 200
     assert served.server.gate.requests.held_bytes == 0
 
 
-async def test_no_bytes_at_all_stop_the_node(port: int) -> None:
+async def test_server_survives_fuzzed_http_requests(port: int) -> None:
     """Valid and invalid requests are truncated, concatenated and corrupted."""
     random = Random(1)
     for _ in range(150):
@@ -444,7 +442,7 @@ async def test_no_bytes_at_all_stop_the_node(port: int) -> None:
     await http_connections_ask(port)
 
 
-async def test_what_a_client_does_wrong_is_no_error_in_the_log(
+async def test_client_errors_are_not_logged(
     port: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     await told(port, NO_REQUESTS["a broken packing"])

@@ -77,9 +77,7 @@ def ask(w3: Web3, method: str, *params: Any) -> dict[str, Any]:
     return dict(answer)
 
 
-def test_a_contract_is_deployed_and_its_code_is_that_of_the_artifact(
-    w3: Web3, shop: Contract
-) -> None:
+def test_deployed_contract_code_matches_the_artifact(w3: Web3, shop: Contract) -> None:
     code = bytes(w3.eth.get_code(shop.address))
     # Immutables follow the compiled code.
     assert code.startswith(load_artifact().deployed_bytecode)
@@ -101,7 +99,7 @@ def test_events_are_found_by_address_topic_range_and_block(
     assert w3.eth.get_logs(elsewhere) == []  # type: ignore[arg-type]
 
 
-def test_filters_give_what_is_new_since_the_last_poll(
+def test_filters_return_changes_since_the_last_poll(
     cluster: Cluster, w3: Web3, shop: Contract
 ) -> None:
     logs = w3.eth.filter({"address": shop.address})
@@ -119,7 +117,7 @@ def test_filters_give_what_is_new_since_the_last_poll(
         w3.eth.get_filter_changes(logs.filter_id)
 
 
-async def test_subscriptions_bring_heads_logs_and_pending_transactions(
+async def test_subscriptions_deliver_heads_logs_and_pending_transactions(
     cluster: Cluster, shop: Contract
 ) -> None:
     url = cluster.urls[0].replace("http", "ws")
@@ -160,7 +158,7 @@ def test_a_failing_call_reverts_with_its_reason(w3: Web3, shop: Contract) -> Non
     assert ask(w3, "eth_estimateGas", call)["error"]["code"] == 3
 
 
-def test_an_endless_loop_ends_in_an_error(w3: Web3) -> None:
+def test_eth_call_with_infinite_loop_returns_an_error(w3: Web3) -> None:
     loop = {"code": "0x5b600056"}  # JUMPDEST PUSH1 0 JUMP
     target = "0x" + "77" * 20
     call = {"to": target, "gas": hex(2**60)}
@@ -168,7 +166,7 @@ def test_an_endless_loop_ends_in_an_error(w3: Web3) -> None:
     assert "error" in answer
 
 
-def test_overrides_change_what_a_call_sees(w3: Web3) -> None:
+def test_eth_call_applies_state_and_block_overrides(w3: Web3) -> None:
     target = "0x" + "88" * 20
     read_slot_0 = {
         "code": "0x5f545f5260205ff3",
@@ -183,7 +181,7 @@ def test_overrides_change_what_a_call_sees(w3: Web3) -> None:
     assert int(overridden["result"], 16) == 0x99
 
 
-def test_gas_is_estimated_so_that_it_suffices(
+def test_transaction_succeeds_with_estimated_gas(
     cluster: Cluster, w3: Web3, shop: Contract
 ) -> None:
     data = shop.encode_abi("add_option", [0, "sphere"])
@@ -196,7 +194,7 @@ def test_gas_is_estimated_so_that_it_suffices(
     assert w3.eth.wait_for_transaction_receipt(sent)["status"] == 1
 
 
-def test_proofs_have_an_account_and_the_slots_asked_for(
+def test_get_proof_returns_account_and_requested_storage_proofs(
     w3: Web3, shop: Contract
 ) -> None:
     proof = w3.eth.get_proof(shop.address, [0, 1, 2])
@@ -254,7 +252,7 @@ def test_raw_transactions_of_every_invalid_kind_are_refused_with_a_reason(
         assert answer["error"]["code"] in (-32000, -32602), kind
 
 
-def test_a_nonce_that_was_used_and_a_known_transaction_have_geths_words(
+def test_used_nonce_and_duplicate_transaction_errors_match_geth(
     cluster: Cluster, w3: Web3
 ) -> None:
     sender = cluster.accounts[4]
@@ -273,7 +271,7 @@ def test_a_nonce_that_was_used_and_a_known_transaction_have_geths_words(
     assert list(content["queued"]) == ["5"]
 
 
-def test_sending_and_waiting_gives_the_final_receipt(
+def test_send_raw_transaction_sync_returns_the_final_receipt(
     cluster: Cluster, w3: Web3
 ) -> None:
     raw = cluster.transfer(cluster.accounts[5], 0)
@@ -287,7 +285,7 @@ def test_sending_and_waiting_gives_the_final_receipt(
     assert by_index["hash"].to_0x_hex() == receipt["transactionHash"]
 
 
-def test_a_receipt_by_hash_is_the_one_of_its_block(w3: Web3) -> None:
+def test_transaction_receipt_matches_entry_in_block_receipts(w3: Web3) -> None:
     newest = w3.eth.block_number
     compared = 0
     for number in range(1, newest + 1):
@@ -299,7 +297,7 @@ def test_a_receipt_by_hash_is_the_one_of_its_block(w3: Web3) -> None:
     assert compared
 
 
-def test_old_blocks_keep_their_state(cluster: Cluster, w3: Web3) -> None:
+def test_balance_can_be_read_at_an_older_block(cluster: Cluster, w3: Web3) -> None:
     target = Web3.to_checksum_address("0x" + "99" * 20)
     before = w3.eth.block_number
     sender = cluster.accounts[6]
@@ -310,7 +308,7 @@ def test_old_blocks_keep_their_state(cluster: Cluster, w3: Web3) -> None:
     assert w3.eth.get_balance(target) == 10
 
 
-def test_the_fee_history_has_one_fee_more_than_blocks(w3: Web3) -> None:
+def test_fee_history_has_one_more_base_fee_than_blocks(w3: Web3) -> None:
     history = w3.eth.fee_history(3, "latest", [20, 80])
     assert len(history["baseFeePerGas"]) == len(history["reward"]) + 1
     assert all(len(tips) == 2 for tips in history["reward"])
@@ -326,7 +324,7 @@ def post(url: str, body: bytes, **headers: str) -> tuple[int, dict[str, Any]]:
             return error.code, json.load(error)
 
 
-def test_hostile_requests_get_json_rpc_errors_and_the_node_lives(
+def test_malformed_requests_get_errors_and_node_keeps_serving(
     cluster: Cluster, w3: Web3
 ) -> None:
     url = cluster.urls[0]
@@ -353,7 +351,7 @@ def test_hostile_requests_get_json_rpc_errors_and_the_node_lives(
     assert w3.eth.chain_id == CHAIN_ID
 
 
-def test_a_foreign_host_name_is_refused(cluster: Cluster) -> None:
+def test_unlisted_host_header_is_rejected(cluster: Cluster) -> None:
     body = b'{"jsonrpc":"2.0","id":1,"method":"eth_chainId"}'
     status, answer = post(cluster.urls[0], body, Host="evil.example")
     assert status == 403
@@ -369,12 +367,14 @@ async def test_a_page_of_another_origin_cannot_open_a_websocket(
     assert caught.value.status == 403
 
 
-def test_a_get_succeeds_as_a_health_check_and_is_told_to_post(cluster: Cluster) -> None:
+def test_get_request_succeeds_with_a_hint_to_use_post(cluster: Cluster) -> None:
     with urllib.request.urlopen(cluster.urls[0], timeout=10) as answer:
         assert b"POST" in answer.read()
 
 
-def test_half_a_request_does_not_hold_the_node(cluster: Cluster, w3: Web3) -> None:
+def test_incomplete_request_does_not_block_other_clients(
+    cluster: Cluster, w3: Web3
+) -> None:
     host, port = cluster.urls[0].removeprefix("http://").split(":")
     with socket.create_connection((host, int(port))) as slow:
         slow.sendall(
@@ -383,7 +383,9 @@ def test_half_a_request_does_not_hold_the_node(cluster: Cluster, w3: Web3) -> No
         assert w3.eth.chain_id == CHAIN_ID
 
 
-def test_the_suggested_fees_are_enough(cluster: Cluster, w3: Web3) -> None:
+def test_transaction_with_suggested_fees_is_included(
+    cluster: Cluster, w3: Web3
+) -> None:
     """Build the transaction as web3.py does when no fees are specified."""
     sender = cluster.accounts[7]
     transaction = {

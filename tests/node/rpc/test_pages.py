@@ -38,7 +38,9 @@ async def get(
         return answer, await answer.read()
 
 
-async def test_the_shop_is_published_with_a_strict_policy(url: str) -> None:
+async def test_shop_page_is_served_with_strict_content_security_policy(
+    url: str,
+) -> None:
     answer, body = await get(url, "/shop/")
     assert answer.status == 200
     assert b"<title>The candle shop</title>" in body
@@ -48,7 +50,7 @@ async def test_the_shop_is_published_with_a_strict_policy(url: str) -> None:
     assert answer.headers["X-Content-Type-Options"] == "nosniff"
 
 
-async def test_every_file_is_served_with_its_type_and_checked_by_its_tag(
+async def test_static_files_have_content_type_and_support_etag(
     url: str,
 ) -> None:
     for path, file in published_pages()["shop"].items():
@@ -61,7 +63,7 @@ async def test_every_file_is_served_with_its_type_and_checked_by_its_tag(
         assert (again.status, nothing) == (304, b"")
 
 
-async def test_the_address_without_a_slash_leads_to_the_page(url: str) -> None:
+async def test_page_url_without_trailing_slash_is_redirected(url: str) -> None:
     answer, _ = await get(url, "/shop?shop=0x12")
     assert (answer.status, answer.headers["Location"]) == (308, "shop/?shop=0x12")
 
@@ -69,15 +71,15 @@ async def test_the_address_without_a_slash_leads_to_the_page(url: str) -> None:
 @pytest.mark.parametrize(
     "path", ["/shop/no", "/shop/../node.toml", "/shop/%2e%2e/key.json", "/shop/static/"]
 )
-async def test_nothing_else_is_served(url: str, tmp_path: Path, path: str) -> None:
+async def test_unpublished_paths_return_404(
+    url: str, tmp_path: Path, path: str
+) -> None:
     (tmp_path / "node.toml").write_text("[rpc]")
     answer, _ = await get(url, path)
     assert answer.status == 404
 
 
-async def test_the_configuration_has_the_note_as_it_is_now(
-    url: str, tmp_path: Path
-) -> None:
+async def test_config_json_reflects_current_shop_file(url: str, tmp_path: Path) -> None:
     async def configuration() -> Any:
         answer, body = await get(url, "/shop/static/config.json")
         assert answer.headers["Cache-Control"] == "no-store"
@@ -90,7 +92,7 @@ async def test_the_configuration_has_the_note_as_it_is_now(
     assert await configuration() == FACTS
 
 
-async def test_interfaces_of_contracts_are_given_by_selector_and_topic(
+async def test_contract_abis_are_indexed_by_selector_and_topic(
     url: str,
 ) -> None:
     _, body = await get(url, "/explorer/static/interfaces.json")
@@ -105,7 +107,7 @@ async def test_interfaces_of_contracts_are_given_by_selector_and_topic(
     assert (paused["type"], paused["indexed"]) == ("bool", False)
 
 
-async def test_a_page_may_ask_the_public_ports_that_nodes_publish() -> None:
+async def test_content_security_policy_allows_published_node_urls() -> None:
     published = ["http://anna.example:8080/rpc", "https://ben.example"]
     pages = Pages(FACTS, None, public_urls=lambda: published)
     answer = pages.find(make_mocked_request("GET", "/shop/"))

@@ -87,7 +87,7 @@ async def made(ask: Asker) -> Block:
     return ask.node.chain.sealed[-1].block
 
 
-async def test_the_block_that_is_made_next_is_the_pending_one(ask: Asker) -> None:
+async def test_pending_block_equals_the_next_mined_block(ask: Asker) -> None:
     pending = await ask.node.chain.pending()
     assert pending.head.block.header.state_root == pending.view.root({})
     assert len(pending.head.block.transactions) == 8
@@ -95,8 +95,8 @@ async def test_the_block_that_is_made_next_is_the_pending_one(ask: Asker) -> Non
     assert pending.head.receipts == ask.node.chain.sealed[-1].receipts
 
 
-async def test_what_cannot_run_is_passed_over(ask: Asker) -> None:
-    parent, env, raws, limits = ask.node.chain.draft().build.args
+async def test_pending_block_build_skips_invalid_transactions(ask: Asker) -> None:
+    parent, env, raws, limits = ask.node.chain.draft_block().build.args
     view = ask.node.chain.view(parent.digest)
     built, after = view.build(parent, env, [raws[0], b"\x02", *raws[1:3]], limits)
     assert Block.decode(built.block).transactions == raws[:3]
@@ -105,7 +105,7 @@ async def test_what_cannot_run_is_passed_over(ask: Asker) -> None:
         ask.node.chain.view(built.executed.digest)
 
 
-async def test_every_method_answers_as_it_does_once_the_block_is_made(
+async def test_pending_tag_results_match_those_after_mining(
     ask: Asker,
 ) -> None:
     async def answers(tag: str) -> dict[str, Any]:
@@ -140,7 +140,7 @@ def at(params: list[Any], tag: str) -> list[Any]:
     return [*params, tag]
 
 
-async def test_what_the_pending_block_does_not_know_yet_is_null(ask: Asker) -> None:
+async def test_pending_block_has_null_for_fields_not_yet_known(ask: Asker) -> None:
     pending = await ask("eth_getBlockByNumber", "pending", False)
     assert await ask("qbft_getCommitCertificate", "pending") is None
     for wanted in ({"toBlock": "pending"}, {"fromBlock": "pending"}):
@@ -153,7 +153,7 @@ async def test_what_the_pending_block_does_not_know_yet_is_null(ask: Asker) -> N
         await ask("eth_getProof", CODED, [], "pending")
 
 
-async def test_a_transaction_meets_what_waits_before_it(
+async def test_calls_and_estimates_see_pending_transactions(
     ask: Asker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Calls and gas estimates work on a contract whose creation is still pending."""
@@ -168,11 +168,13 @@ async def test_a_transaction_meets_what_waits_before_it(
         with pytest.raises(Asked, match="execution reverted"):
             await ask(method, call)
     assert await ask.number("eth_estimateGas", call, "latest") == 21_000
-    monkeypatch.setattr(chain, "MAX_RUN_FIRST", 0)  # Too many are pending to run first.
+    monkeypatch.setattr(
+        chain, "MAX_PENDING_BEFORE_ESTIMATE", 0
+    )  # Too many are pending to run first.
     assert await ask.number("eth_estimateGas", call) == 21_000
 
 
-async def test_the_pending_block_follows_every_change(ask: Asker) -> None:
+async def test_pending_state_updates_after_send_revert_and_drop(ask: Asker) -> None:
     async def seen() -> int:
         return await ask.number("eth_getBalance", CODED, "pending")
 

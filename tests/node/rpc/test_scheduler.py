@@ -6,19 +6,19 @@ import pytest
 
 from chandlery.node.rpc import scheduler as scheduler_module
 from chandlery.node.rpc.scheduler import (
-    INTERVAL_S,
     MAX_QUEUE_DELAY_S,
-    MIN_SHARE,
+    MIN_LOOP_SHARE,
+    OVERLOAD_WINDOW_S,
     REQUESTS_PER_SLICE,
-    SLICE_S,
     TARGET_LAG_S,
+    TIME_SLICE_S,
     Priority,
     RequestScheduler,
-    Ticket,
-    priority_of,
+    RequestTicket,
+    request_priority,
 )
 
-REQUEST_S = 0.3 * SLICE_S
+REQUEST_S = 0.3 * TIME_SLICE_S
 
 
 class Loop:
@@ -39,7 +39,7 @@ class Loop:
         self.done.append(name)
 
     async def request(self, name: str, priority: Priority = Priority.READ) -> bool:
-        is_admitted = await self.scheduler.admit(Ticket(priority))
+        is_admitted = await self.scheduler.admit(RequestTicket(priority))
         if is_admitted:
             self.work(name, REQUEST_S)
         return is_admitted
@@ -61,11 +61,11 @@ def loop(monkeypatch: pytest.MonkeyPatch) -> Loop:
 
 
 def test_a_batch_has_the_priority_of_its_lowest_member() -> None:
-    assert priority_of(["eth_sendRawTransaction"]) is Priority.TRANSACTION
+    assert request_priority(["eth_sendRawTransaction"]) is Priority.TRANSACTION
     of_ethers = ["eth_blockNumber", "eth_sendRawTransaction", "eth_chainId"]
-    assert priority_of(of_ethers) is Priority.TRANSACTION
-    assert priority_of(["eth_sendRawTransaction", "eth_call"]) is Priority.READ
-    assert priority_of([""]) is Priority.READ
+    assert request_priority(of_ethers) is Priority.TRANSACTION
+    assert request_priority(["eth_sendRawTransaction", "eth_call"]) is Priority.READ
+    assert request_priority([""]) is Priority.READ
 
 
 async def test_transactions_go_first_then_polls_then_reads(loop: Loop) -> None:
@@ -77,18 +77,18 @@ async def test_transactions_go_first_then_polls_then_reads(loop: Loop) -> None:
     assert "".join(loop.done) == "abcd" + "AB12" + "efghijk"  # four fit the first slice
 
 
-async def test_consensus_never_waits_for_more_than_a_slice(loop: Loop) -> None:
+async def test_consensus_waits_at_most_one_time_slice_for_rpc_work(loop: Loop) -> None:
     reads = loop.burst(200, Priority.READ)
-    await loop.consensus(SLICE_S / 10, reads)
+    await loop.consensus(TIME_SLICE_S / 10, reads)
     assert all(reads.result())
     assert max(map(len, "".join(loop.done).split("c"))) == 4
 
 
-async def test_requests_keep_their_share_when_iterations_are_long(loop: Loop) -> None:
+async def test_requests_get_minimum_cpu_share_when_event_loop_lags(loop: Loop) -> None:
     began_s, sent = loop.now_s, loop.burst(500, Priority.TRANSACTION)
     await loop.consensus(4 * TARGET_LAG_S, sent)
     assert all(sent.result())
-    assert 500 * REQUEST_S / (loop.now_s - began_s) > 0.7 * MIN_SHARE
+    assert 500 * REQUEST_S / (loop.now_s - began_s) > 0.7 * MIN_LOOP_SHARE
 
 
 async def test_an_overloaded_node_sheds_queued_reads_and_nothing_else(
@@ -106,7 +106,7 @@ async def test_an_overloaded_node_sheds_queued_reads_and_nothing_else(
 
 
 @pytest.mark.parametrize("priority", [Priority.POLL, Priority.READ])
-async def test_readers_that_retry_at_once_do_not_prolong_a_stall(
+async def test_immediate_client_retries_do_not_prolong_a_stall(
     loop: Loop, priority: Priority
 ) -> None:
     """Receiving a request and sending a refusal take time outside the slice."""
@@ -127,8 +127,10 @@ async def test_readers_that_retry_at_once_do_not_prolong_a_stall(
     assert 0 < max(each.count("h") for each in iterations) <= 2 * REQUESTS_PER_SLICE
 
 
-async def test_a_long_queue_gets_one_place_per_slow_iteration(loop: Loop) -> None:
-    reads = loop.burst(2 * scheduler_module.LONG_QUEUE, Priority.READ)
+async def test_long_queue_serves_one_request_per_slow_loop_iteration(
+    loop: Loop,
+) -> None:
+    reads = loop.burst(2 * scheduler_module.LONG_QUEUE_LENGTH, Priority.READ)
     for _ in range(8):
         loop.work("c", 2 * TARGET_LAG_S)
         await asyncio.sleep(0)
@@ -139,12 +141,12 @@ async def test_a_long_queue_gets_one_place_per_slow_iteration(loop: Loop) -> Non
 async def test_one_long_stall_is_not_an_overload(loop: Loop) -> None:
     reads = loop.burst(100, Priority.READ)
     await asyncio.sleep(0)
-    loop.work("c", 3 * INTERVAL_S)
+    loop.work("c", 3 * OVERLOAD_WINDOW_S)
     assert all(await reads)
 
 
 @pytest.mark.parametrize("sheds_load", [True, False])
-async def test_no_request_waits_longer_than_the_limit(
+async def test_requests_over_the_queue_delay_limit_are_shed(
     loop: Loop, sheds_load: bool
 ) -> None:
     loop.scheduler = RequestScheduler(sheds_load)
@@ -157,9 +159,9 @@ async def test_a_long_request_yields_to_transactions_but_not_to_later_reads(
     loop: Loop,
 ) -> None:
     async def batch() -> None:
-        ticket = Ticket(Priority.READ)
+        ticket = RequestTicket(Priority.READ)
         for _ in range(12):
-            await loop.scheduler.proceed(ticket)
+            await loop.scheduler.wait_for_slice(ticket)
             loop.work("b", REQUEST_S)
 
     later = loop.request("r"), loop.request("T", Priority.TRANSACTION)
@@ -167,7 +169,7 @@ async def test_a_long_request_yields_to_transactions_but_not_to_later_reads(
     assert "".join(loop.done) == "bbbbTbbbbbbbbr"
 
 
-async def test_a_request_that_is_cancelled_holds_up_nobody(loop: Loop) -> None:
+async def test_cancelled_requests_do_not_block_the_queue(loop: Loop) -> None:
     sent = loop.burst(50, Priority.TRANSACTION)
     await asyncio.sleep(0)
     sent.cancel()

@@ -37,7 +37,7 @@ def authorization() -> Any:
         {"type": 4, **FEES, "authorizationList": [authorization()]},
     ],
 )
-def test_a_signed_transaction_is_encoded_as_it_was(fields: dict[str, Any]) -> None:
+def test_signed_transaction_reencodes_to_the_same_bytes(fields: dict[str, Any]) -> None:
     account = Account.from_key(KEY)
     signed = account.sign_transaction({**BASE, "chainId": 5, **fields})
     raw = bytes(signed.raw_transaction)
@@ -74,7 +74,7 @@ async def refusal(ask: Asker, method: str, *params: Any) -> str:
     return str(refused.value)
 
 
-async def test_a_contract_that_is_too_large_is_refused_for_its_size(
+async def test_oversized_contract_fails_with_max_code_size_error(
     ask: Asker,
     executor: str,
 ) -> None:
@@ -97,7 +97,7 @@ async def test_a_contract_that_is_too_large_is_refused_for_its_size(
         (0x99, "unknown panic code: 0x99"),
     ],
 )
-async def test_a_panic_is_named_wherever_it_is_told(
+async def test_solidity_panic_reason_is_decoded_in_call_simulate_and_trace(
     ask: Asker, code: int, reason: str
 ) -> None:
     await ask("anvil_setCode", AT, f"0x634e487b715f5260{code:02x}6020526024601cfd")
@@ -112,7 +112,7 @@ async def test_a_panic_is_named_wherever_it_is_told(
     assert trace["revertReason"] == reason
 
 
-async def test_a_value_beyond_all_money_is_not_called_a_fee(ask: Asker) -> None:
+async def test_maximum_value_transfer_fails_with_insufficient_funds(ask: Asker) -> None:
     request = {"to": AT, "value": hex(2**256 - 1), "gas": "0x5208"}
     sender = {"from": ask.accounts[0]}
     for method in ("eth_sendTransaction", "eth_estimateGas", "eth_call"):
@@ -120,7 +120,7 @@ async def test_a_value_beyond_all_money_is_not_called_a_fee(ask: Asker) -> None:
         assert said.startswith("insufficient funds for gas * price + value"), method
 
 
-async def test_an_unknown_sender_is_named_before_money_is(ask: Asker) -> None:
+async def test_missing_signer_is_reported_before_insufficient_funds(ask: Asker) -> None:
     request = {"from": STRANGER, "to": AT, "value": "0x1"}
     for method in ("eth_sendTransaction", "eth_signTransaction"):
         assert (await refusal(ask, method, request)).startswith("no signer available")
@@ -132,7 +132,9 @@ async def test_an_unknown_sender_is_named_before_money_is(ask: Asker) -> None:
 @pytest.mark.parametrize(
     "data", [{"input": None, "data": "0x1234"}, {"input": "0x1234", "data": "0X1234"}]
 )
-async def test_calldata_has_two_names(ask: Asker, data: dict[str, Any]) -> None:
+async def test_calldata_is_accepted_as_data_or_input_if_they_agree(
+    ask: Asker, data: dict[str, Any]
+) -> None:
     await ask("anvil_setCode", AT, TELLS_SIZE)
     if data["input"]:
         data = {**data, "data": data["data"].lower()}
@@ -141,7 +143,7 @@ async def test_calldata_has_two_names(ask: Asker, data: dict[str, Any]) -> None:
     assert said == 'both "data" and "input" are set and not equal'
 
 
-async def test_a_block_named_by_hash_and_number_at_once_is_refused(ask: Asker) -> None:
+async def test_block_id_with_both_hash_and_number_is_rejected(ask: Asker) -> None:
     digest = (await ask.block())["hash"]
     both = {"blockHash": digest, "blockNumber": "0x0"}
     for method, params in (("eth_getBalance", [AT]), ("eth_call", [{"to": AT}])):
@@ -153,7 +155,7 @@ async def test_a_block_named_by_hash_and_number_at_once_is_refused(ask: Asker) -
     assert "expected a hex quantity" in await refusal(ask, "eth_getBalance", AT, inner)
 
 
-async def test_a_call_sees_the_price_that_it_would_pay(ask: Asker) -> None:
+async def test_eth_call_sees_its_effective_gas_price(ask: Asker) -> None:
     await ask("anvil_setCode", AT, TELLS_PRICE)
     base_fee = int((await ask.block())["baseFeePerGas"], 16)
 
@@ -173,7 +175,7 @@ async def test_a_call_sees_the_price_that_it_would_pay(ask: Asker) -> None:
         await price(maxFeePerGas=9 * GWEI, maxPriorityFeePerGas=10 * GWEI)
 
 
-async def test_a_price_and_fees_at_once_are_refused(ask: Asker) -> None:
+async def test_gas_price_combined_with_eip_1559_fees_is_rejected(ask: Asker) -> None:
     request = {"from": ask.accounts[0], "to": AT, "gasPrice": hex(9 * GWEI)}
     for fee in ("maxFeePerGas", "maxPriorityFeePerGas"):
         for method in (*CALLS, "eth_sendTransaction"):
@@ -181,14 +183,16 @@ async def test_a_price_and_fees_at_once_are_refused(ask: Asker) -> None:
             assert said.startswith("both gasPrice and (maxFeePerGas or"), method
 
 
-async def test_what_is_for_another_chain_is_refused_also_as_a_call(ask: Asker) -> None:
+async def test_wrong_chain_id_is_rejected_in_calls_and_transactions(ask: Asker) -> None:
     request = {"from": ask.accounts[0], "to": AT, "chainId": "0x1"}
     for method in (*CALLS, "eth_sendTransaction", "eth_fillTransaction"):
         said = await refusal(ask, method, request)
         assert said == "chainId does not match node's (have=1, want=31337)", method
 
 
-async def test_blobs_are_never_dropped_where_there_are_none(executor: str) -> None:
+async def test_blob_fields_are_not_silently_ignored_before_cancun(
+    executor: str,
+) -> None:
     async with dev_chain(hardfork="shanghai") as ask:
         await _never_drops_blobs(ask)
 
@@ -211,7 +215,7 @@ async def _never_drops_blobs(ask: Asker) -> None:
 
 
 @pytest.mark.parametrize("size", [10, 300_000])
-async def test_a_raw_transaction_is_refused_for_its_type(size: int) -> None:
+async def test_unsupported_raw_transaction_type_is_rejected(size: int) -> None:
     async with dev_chain(hardfork="shanghai") as ask:
         for kind, why in (("03", "blobs"), ("7e", "type 126")):
             raw = "0x" + kind + "00" * size
@@ -221,7 +225,7 @@ async def test_a_raw_transaction_is_refused_for_its_type(size: int) -> None:
                 assert why in said
 
 
-async def test_parity_rows_begin_after_what_the_transaction_itself_costs(
+async def test_parity_trace_gas_excludes_intrinsic_gas(
     ask: Asker,
 ) -> None:
     plain = await ask.send(to=STRANGER, gas="0x5300", value="0x1")
@@ -237,7 +241,7 @@ async def test_parity_rows_begin_after_what_the_transaction_itself_costs(
     assert int(row["result"]["gasUsed"], 16) == int(stored["gasUsed"], 16) - 21_016
 
 
-async def test_a_call_may_run_as_long_as_the_operator_says(
+async def test_call_is_aborted_after_configured_timeout(
     executor: str,
 ) -> None:
     limited = RpcConfig(call_timeout_ms=50, call_gas_cap=10**12)

@@ -23,9 +23,9 @@ from chandlery.node.rpc.access import TokenTooShort
 from chandlery.node.rpc.dispatch import Dispatcher
 from chandlery.node.rpc.http import HttpServer
 from chandlery.node.rpc.server import (
-    LEAST_HANDSHAKES,
+    DESCRIPTOR_SHARE_DIVISOR,
     MAX_CONNECTIONS,
-    SHARE_OF_DESCRIPTORS,
+    MIN_CONCURRENT_HANDSHAKES,
     RpcAddressTaken,
     RpcServer,
     connection_limit,
@@ -75,7 +75,7 @@ async def post(url: str, headers: dict[str, str] | None = None) -> tuple[int, An
         {"Authorization": "Bearer é"},
     ],
 )
-async def test_without_the_token_nothing_is_answered(headers: dict[str, str]) -> None:
+async def test_request_without_valid_token_gets_401(headers: dict[str, str]) -> None:
     async with serving(token=TOKEN) as url:
         status, _, answer = await post(url, headers)
         assert (status, answer["error"]["code"]) == (401, -32006)
@@ -85,7 +85,7 @@ async def test_without_the_token_nothing_is_answered(headers: dict[str, str]) ->
             assert caught.value.status == 401
 
 
-async def test_with_the_token_all_is_as_ever() -> None:
+async def test_valid_bearer_token_allows_http_and_websocket() -> None:
     async with serving(token=TOKEN) as url:
         status, _, answer = await post(url, BEARER)
         assert (status, answer["result"]) == (200, "0x7a69")
@@ -97,14 +97,14 @@ async def test_with_the_token_all_is_as_ever() -> None:
             assert (await socket.receive_json())["result"] == "0x7a69"
 
 
-async def test_the_token_may_be_the_password_in_a_url() -> None:
+async def test_token_is_accepted_as_basic_auth_password() -> None:
     async with serving(token=TOKEN) as url:
         for login, wanted in ((f"token:{TOKEN}", 200), (f"token:{TOKEN}x", 401)):
             status, _, _ = await post(url.replace("//", f"//{login}@"), {})
             assert status == wanted
 
 
-async def test_pages_need_no_token_for_they_hold_nothing() -> None:
+async def test_static_pages_need_no_token() -> None:
     async with (
         serving(token=TOKEN) as url,
         aiohttp.ClientSession() as session,
@@ -113,7 +113,7 @@ async def test_pages_need_no_token_for_they_hold_nothing() -> None:
         assert page.status == 200
 
 
-async def test_a_dev_chain_never_listens_beyond_this_machine_without_a_token() -> None:
+async def test_dev_chain_needs_a_token_to_listen_on_all_interfaces() -> None:
     with pytest.raises(DevChainExposed, match="set \\[rpc\\] token"):
         async with serving(host="0.0.0.0"):
             pass
@@ -121,7 +121,7 @@ async def test_a_dev_chain_never_listens_beyond_this_machine_without_a_token() -
         assert (await post(url.replace("0.0.0.0", "127.0.0.1")))[0] == 401
 
 
-async def test_a_taken_port_is_said_in_words_that_fit_every_command() -> None:
+async def test_port_in_use_error_names_address_and_suggests_port_0() -> None:
     async with serving() as url:
         port = int(url.rpartition(":")[2])
         config = RpcConfig(port=port)
@@ -134,13 +134,13 @@ async def test_a_taken_port_is_said_in_words_that_fit_every_command() -> None:
             await node.close()
 
 
-async def test_a_token_that_can_be_guessed_is_refused() -> None:
+async def test_short_token_is_rejected() -> None:
     with pytest.raises(TokenTooShort, match="at least 16"):
         async with serving(token="secret"):
             pass
 
 
-async def test_another_name_of_this_machine_is_refused() -> None:
+async def test_host_header_must_be_in_allowed_hosts() -> None:
     async with serving() as url:
         status, _, answer = await post(url, {"Host": "evil.example"})
         assert status == 403
@@ -152,7 +152,7 @@ async def test_another_name_of_this_machine_is_refused() -> None:
         assert (await post(url, {"Host": "evil.example"}))[0] == 200
 
 
-async def test_a_node_that_listens_beyond_its_machine_answers_to_addresses() -> None:
+async def test_public_listener_accepts_ip_address_in_host_header() -> None:
     """An IP address in Host is safe, because a page cannot forge it by
     DNS rebinding.
     """
@@ -163,7 +163,7 @@ async def test_a_node_that_listens_beyond_its_machine_answers_to_addresses() -> 
             assert (await post(here, {"Host": host, **bearer}))[0] == status
 
 
-async def test_pages_of_others_are_told_nothing_unless_they_are_listed() -> None:
+async def test_cors_headers_are_sent_only_to_allowed_origins() -> None:
     origin = {"Origin": "https://shop.example"}
     async with serving() as url:
         _, headers, _ = await post(url, origin)
@@ -184,7 +184,7 @@ async def test_pages_of_others_are_told_nothing_unless_they_are_listed() -> None
             assert (await socket.receive_json())["id"] == 1
 
 
-async def test_a_listed_page_may_send_the_token() -> None:
+async def test_cors_allows_authorization_header_for_allowed_origin() -> None:
     origin = {"Origin": "https://shop.example"}
     async with (
         serving(token=TOKEN, cors_origins=("https://shop.example",)) as url,
@@ -203,7 +203,7 @@ REQUEST = b"OPTIONS / HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 def site() -> HttpServer:
     server = RpcServer(cast("Any", Quiet()), Dispatcher({}, 1), RpcConfig(port=0))
-    return HttpServer(server._handle)
+    return HttpServer(server._handle_request)
 
 
 async def connect(
@@ -218,7 +218,7 @@ async def connect(
     return await reader.readline(), writer
 
 
-def test_who_comes_when_there_are_too_many_is_told_so() -> None:
+def test_connection_over_the_limit_gets_an_error_response() -> None:
     """This uses the nodes' event loop, whose transports are
     not `asyncio.Transport`s.
     """
@@ -249,13 +249,13 @@ def test_who_comes_when_there_are_too_many_is_told_so() -> None:
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("is_full", [False, True], ids=["room", "full"])
-def test_who_is_silent_before_tls_counts_and_makes_room(
+def test_idle_connections_before_tls_handshake_are_evicted_at_limit(
     tmp_path: Path, run: Callable[[Any], None], is_full: bool
 ) -> None:
     """Otherwise idle connections could hold all file descriptors for a minute each."""
     create_certificate(tmp_path)
-    most = 1 if is_full else LEAST_HANDSHAKES + 5
-    room = max(most - 1, LEAST_HANDSHAKES)
+    most = 1 if is_full else MIN_CONCURRENT_HANDSHAKES + 5
+    room = max(most - 1, MIN_CONCURRENT_HANDSHAKES)
 
     async def scenario() -> None:
         served = site()
@@ -308,7 +308,7 @@ SAID = {
 
 @pytest.mark.parametrize("said", SAID)
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "TLS"])
-def test_a_client_that_is_gone_is_forgotten_at_once(
+def test_closed_connection_is_freed_without_garbage_collection(
     tmp_path: Path, has_tls: bool, said: str
 ) -> None:
     """Thousands of clients could connect before the next garbage collection."""
@@ -343,7 +343,7 @@ def test_a_client_that_is_gone_is_forgotten_at_once(
     uvloop.run(scenario())
 
 
-async def test_there_is_room_again_when_one_leaves() -> None:
+async def test_connection_slot_is_freed_when_a_client_disconnects() -> None:
     served = site()
     server = await listen(served, "127.0.0.1", 0, 1)
     try:
@@ -365,12 +365,12 @@ async def test_there_is_room_again_when_one_leaves() -> None:
 @pytest.mark.parametrize(
     ("descriptors", "connections"),
     [
-        (1_024, 1_024 // SHARE_OF_DESCRIPTORS),
+        (1_024, 1_024 // DESCRIPTOR_SHARE_DIVISOR),
         (1_000_000, MAX_CONNECTIONS),
         (resource.RLIM_INFINITY, MAX_CONNECTIONS),
     ],
 )
-def test_half_of_the_descriptors_are_for_others(
+def test_connection_limit_leaves_half_the_file_descriptors_free(
     descriptors: int, connections: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limits = descriptors, descriptors
@@ -378,7 +378,7 @@ def test_half_of_the_descriptors_are_for_others(
     assert connection_limit() == connections
 
 
-def test_who_listens_everywhere_answers_ipv6_too() -> None:
+def test_wildcard_listener_also_accepts_ipv6() -> None:
     async def scenario() -> None:
         served = site()
         server = await listen(served, "0.0.0.0", 0, 2)

@@ -231,13 +231,13 @@ async def ask() -> AsyncIterator[Asker]:
         yield asker
 
 
-async def test_every_method_of_the_examples_is_offered(ask: Asker) -> None:
+async def test_every_method_in_the_spec_examples_is_implemented(ask: Asker) -> None:
     known = set(ask.node.dispatcher.methods)
     assert {path.parent.name for path in EXAMPLES} <= known
 
 
 @pytest.mark.slow
-async def test_answers_have_the_shape_of_the_examples(ask: Asker) -> None:
+async def test_responses_have_the_shape_of_the_spec_examples(ask: Asker) -> None:
     names = await fill_chain(ask)
     found = {}
     for path in EXAMPLES:

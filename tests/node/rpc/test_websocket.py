@@ -11,7 +11,7 @@ import pytest
 from chandlery.node.config import RpcConfig
 from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.rpc import websocket as websocket_module
-from chandlery.node.rpc.websocket import MAX_WAITING_BYTES, ROOM_BYTES, SendQueue
+from chandlery.node.rpc.websocket import BACKPRESSURE_BYTES, MAX_QUEUED_BYTES, SendQueue
 from tests.node.devchain.asking import Asker
 
 AT = "0x" + "77" * 20
@@ -88,10 +88,10 @@ async def connected(ask: Asker) -> AsyncIterator[Client]:
 
 
 @pytest.mark.slow
-async def test_who_does_not_read_what_it_subscribed_to_is_disconnected(
+async def test_subscriber_that_does_not_read_is_disconnected(
     ask: Asker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(websocket_module, "MAX_WAITING_MESSAGES", 100)
+    monkeypatch.setattr(websocket_module, "MAX_QUEUED_MESSAGES", 100)
     monkeypatch.setattr(websocket_module, "CLOSE_TIMEOUT_S", 0.01)
     subscriptions, blocks = 32, 500
     async with connected(ask) as client:
@@ -112,12 +112,12 @@ class Watched(SendQueue):
 
     def put(self, message: bytes) -> None:
         super().put(message)
-        Watched.most = max(Watched.most, self.waiting_bytes)
+        Watched.most = max(Watched.most, self.queued_bytes)
         if self.is_full:
             Watched.was_full.set()
 
 
-async def test_who_does_not_read_its_answers_is_answered_when_it_does(
+async def test_slow_reader_gets_all_responses_with_bounded_buffering(
     ask: Asker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(websocket_module, "SendQueue", Watched)
@@ -134,57 +134,57 @@ async def test_who_does_not_read_its_answers_is_answered_when_it_does(
         answers = [json.loads(await client.receive()) for _ in range(requests)]
     assert sorted(answer["id"] for answer in answers) == list(range(requests))
     assert all(len(a["result"]) == 2 + 2 * RETURNS for a in answers)
-    assert Watched.most < ROOM_BYTES + (IN_FLIGHT + 1) * 2 * (RETURNS + 100)
+    assert Watched.most < BACKPRESSURE_BYTES + (IN_FLIGHT + 1) * 2 * (RETURNS + 100)
 
 
-async def test_messages_leave_in_the_order_they_came() -> None:
+async def test_send_queue_is_first_in_first_out() -> None:
     outbox = SendQueue()
     outbox.put(b"first")
-    assert outbox.offer(b"second")
+    assert outbox.try_put(b"second")
     for expected in (b"first", b"second"):
-        assert await outbox.oldest() == expected
-        outbox.sent()
-    assert outbox.waiting_bytes == 0
+        assert await outbox.next_message() == expected
+        outbox.mark_sent()
+    assert outbox.queued_bytes == 0
 
 
-async def test_who_waits_for_a_message_gets_the_next() -> None:
+async def test_waiting_on_empty_send_queue_returns_the_next_message() -> None:
     outbox = SendQueue()
-    waiting = asyncio.ensure_future(outbox.oldest())
+    waiting = asyncio.ensure_future(outbox.next_message())
     await asyncio.sleep(0)
     assert not waiting.done()
     outbox.put(b"late")
     assert await waiting == b"late"
 
 
-async def test_there_is_room_again_when_enough_was_read() -> None:
+async def test_full_send_queue_has_room_again_after_sending() -> None:
     outbox = SendQueue()
-    outbox.put(bytes(ROOM_BYTES - 1))
+    outbox.put(bytes(BACKPRESSURE_BYTES - 1))
     assert not outbox.is_full
     outbox.put(b"x")
     assert outbox.is_full
-    waiting = asyncio.ensure_future(outbox.has_room())
+    waiting = asyncio.ensure_future(outbox.wait_for_space())
     await asyncio.sleep(0)
     assert not waiting.done()
-    outbox.sent()
+    outbox.mark_sent()
     await waiting
     assert not outbox.is_full
 
 
-async def test_notifications_are_bounded_in_bytes_and_answers_are_not() -> None:
+async def test_send_queue_byte_limit_applies_only_to_notifications() -> None:
     outbox = SendQueue()
-    assert outbox.offer(bytes(MAX_WAITING_BYTES - 1))
-    assert not outbox.offer(b"xx")
-    assert outbox.offer(b"x")
+    assert outbox.try_put(bytes(MAX_QUEUED_BYTES - 1))
+    assert not outbox.try_put(b"xx")
+    assert outbox.try_put(b"x")
     outbox.put(b"an answer")
-    assert outbox.waiting_bytes == MAX_WAITING_BYTES + 9
+    assert outbox.queued_bytes == MAX_QUEUED_BYTES + 9
 
 
 async def test_notifications_are_bounded_in_number(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(websocket_module, "MAX_WAITING_MESSAGES", 2)
+    monkeypatch.setattr(websocket_module, "MAX_QUEUED_MESSAGES", 2)
     outbox = SendQueue()
-    assert [outbox.offer(b"x") for _ in range(3)] == [True, True, False]
-    await outbox.oldest()
-    outbox.sent()
-    assert outbox.offer(b"x")
+    assert [outbox.try_put(b"x") for _ in range(3)] == [True, True, False]
+    await outbox.next_message()
+    outbox.mark_sent()
+    assert outbox.try_put(b"x")

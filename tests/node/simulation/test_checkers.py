@@ -15,9 +15,14 @@ from chandlery.node.consensus.messages import (
 )
 from chandlery.node.driver.loop import RefusedForSafety
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.simulation.checkers.verdict import Verdict, verdict_of
-from chandlery.node.simulation.history import Ended, Equivocation, FirstSent, History
-from chandlery.node.simulation.machine.keys import address_of
+from chandlery.node.simulation.checkers.verdict import Verdict, run_checkers
+from chandlery.node.simulation.history import (
+    Equivocation,
+    ExitRecord,
+    History,
+    SentMessageRecord,
+)
+from chandlery.node.simulation.machine.keys import host_address
 from chandlery.node.simulation.plan import base_plan
 from chandlery.node.simulation.run import simulate_with
 from chandlery.node.simulation.world import World
@@ -47,11 +52,11 @@ def judged(world: World, change: Callable[[History], None]) -> Verdict:
         ahead=[],
         acknowledged=dict(original.acknowledged),
         resumed_ms=dict(original.resumed_ms),
-        doubled=dict(original.doubled),
+        equivocations=dict(original.equivocations),
     )
     change(world.history)
     try:
-        return verdict_of(world)
+        return run_checkers(world)
     finally:
         world.history = original
 
@@ -61,11 +66,11 @@ def expect(verdict: Verdict, start: str, *words: str) -> None:
     assert any(mentions(finding, *words) for finding in found), verdict
 
 
-def test_an_honest_history_is_clean(world: World) -> None:
+def test_correct_history_passes_all_checks(world: World) -> None:
     assert judged(world, lambda _: None).is_clean
 
 
-def test_two_blocks_at_one_height(world: World) -> None:
+def test_checker_detects_two_blocks_at_one_height(world: World) -> None:
     def change(history: History) -> None:
         final = history.finals[-1]
         header = replace(final.block.header, timestamp=1)
@@ -75,7 +80,7 @@ def test_two_blocks_at_one_height(world: World) -> None:
     expect(judged(world, change), "agreement")
 
 
-def test_a_certificate_without_a_quorum(world: World) -> None:
+def test_checker_detects_certificate_without_quorum(world: World) -> None:
     def change(history: History) -> None:
         for at, final in enumerate(history.finals):
             thin = replace(final.certificate, seals=final.certificate.seals[:2])
@@ -85,14 +90,14 @@ def test_a_certificate_without_a_quorum(world: World) -> None:
     expect(judged(world, change), "validity")
 
 
-def test_an_acknowledged_transaction_that_is_nowhere(world: World) -> None:
+def test_checker_detects_lost_acknowledged_transaction(world: World) -> None:
     def change(history: History) -> None:
         history.acknowledged[OTHER] = "A"
 
     expect(judged(world, change), "exactly once")
 
 
-def find(history: History, kind: type) -> tuple[int, FirstSent]:
+def find(history: History, kind: type) -> tuple[int, SentMessageRecord]:
     """Return the index and record of the last signed message of this kind."""
     found = [
         (at, fact)
@@ -102,7 +107,7 @@ def find(history: History, kind: type) -> tuple[int, FirstSent]:
     return found[-1]
 
 
-def test_two_payloads_for_one_place(world: World) -> None:
+def test_checker_detects_conflicting_signatures(world: World) -> None:
     def change(history: History) -> None:
         _, fact = find(history, CommitMessage)
         payload = fact.message.signed.payload
@@ -114,7 +119,7 @@ def test_two_payloads_for_one_place(world: World) -> None:
     expect(judged(world, change), "contradiction")
 
 
-def test_a_forgotten_lock(world: World) -> None:
+def test_checker_detects_round_change_that_omits_the_lock(world: World) -> None:
     def change(history: History) -> None:
         _, fact = find(history, CommitMessage)
         payload = RoundChange(fact.message.signed.payload.height, 1)
@@ -125,7 +130,7 @@ def test_a_forgotten_lock(world: World) -> None:
     expect(judged(world, change), "lock")
 
 
-def test_a_prepare_without_a_proposal(world: World) -> None:
+def test_checker_detects_prepare_without_proposal(world: World) -> None:
     def change(history: History) -> None:
         _, fact = find(history, PrepareMessage)
         payload = replace(fact.message.signed.payload, round=3)
@@ -137,7 +142,9 @@ def test_a_prepare_without_a_proposal(world: World) -> None:
 
 
 @pytest.mark.parametrize("missing", ["is_logged", "has_body"])
-def test_a_message_that_left_too_early(world: World, missing: str) -> None:
+def test_checker_detects_message_sent_before_it_was_persisted(
+    world: World, missing: str
+) -> None:
     def change(history: History) -> None:
         at, fact = find(history, CommitMessage)
         history.signed[at] = replace(fact, **{missing: False})
@@ -145,36 +152,36 @@ def test_a_message_that_left_too_early(world: World, missing: str) -> None:
     expect(judged(world, change), "durability")
 
 
-def test_a_state_ahead_of_the_block_log(world: World) -> None:
+def test_checker_detects_state_ahead_of_block_log(world: World) -> None:
     expect(judged(world, lambda history: history.ahead.append("1 at A")), "durability")
 
 
-def test_a_host_that_does_not_go_on(world: World) -> None:
+def test_checker_detects_host_that_never_resumes(world: World) -> None:
     expect(judged(world, lambda history: history.resumed_ms.pop("B")), "liveness")
 
 
-def test_a_node_that_ends_by_itself(world: World) -> None:
+def test_checker_detects_unexpected_node_exit(world: World) -> None:
     def change(history: History) -> None:
-        history.ended.append(Ended(1, "C", ValueError("a bug")))
+        history.ended.append(ExitRecord(1, "C", ValueError("a bug")))
 
     expect(judged(world, change), "ending")
 
 
-def test_a_double_signature_that_was_seen_and_not_kept(world: World) -> None:
+def test_checker_detects_unrecorded_equivocation_evidence(world: World) -> None:
     def change(history: History) -> None:
-        seen = Equivocation("A", address_of("B"), int(MessageCode.COMMIT), 3)
-        history.doubled[seen] = history.healed_ms
+        seen = Equivocation("A", host_address("B"), int(MessageCode.COMMIT), 3)
+        history.equivocations[seen] = history.healed_ms
 
     expect(judged(world, change), "evidence: A", "kind 2", "height 3")
 
 
-def test_liars_are_not_judged() -> None:
+def test_checker_ignores_exit_of_byzantine_validator() -> None:
     plan = base_plan(14)
     assert plan.liars
     name = plan.liars[0][0]
 
     def contradict(world: World) -> None:
-        world.history.ended.append(Ended(1, name, RefusedForSafety("a lie")))
+        world.history.ended.append(ExitRecord(1, name, RefusedForSafety("a lie")))
 
     outcome = simulate_with(plan, contradict)
     assert not [f for f in outcome.verdict.findings if f.startswith("ending")]

@@ -13,9 +13,9 @@ from statistics import median
 import pytest
 
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.simulation.clients import PAYEE, account_of
+from chandlery.node.simulation.clients import PAYEE, client_account
 from chandlery.node.simulation.host import Host
-from chandlery.node.simulation.machine.ledger import PAY, PRICES, transaction
+from chandlery.node.simulation.machine.ledger import FEE_LEVELS, PAY, transaction
 from chandlery.node.simulation.plan import base_plan
 from chandlery.node.simulation.run import simulate_with
 from chandlery.node.simulation.world import World
@@ -47,7 +47,7 @@ class Shop:
 
     def __init__(self, way_ms: int, dead: str = "", lossy: Link | None = None) -> None:
         self.way_ms = way_ms
-        self.waits_ms: list[float] = []
+        self.latencies_ms: list[float] = []
         self.above_ms: list[float] = []
         """Each order's latency above the theoretical minimum."""
         self.rounds: list[int] = []
@@ -61,10 +61,10 @@ class Shop:
         assert not complaint(outcome)
 
     def _prepare(self, world: World) -> None:
-        self._world, wire = world, world.wire
+        self._world, wire = world, world.network
         links = permutations(world.plan.validators, 2)
-        wire.spread_s, ways_s = 0.0, dict.fromkeys(links, self.way_ms / 1000)
-        wire.ways_s = Lossy(ways_s, self._lossy) if self._lossy else ways_s
+        wire.jitter_s, ways_s = 0.0, dict.fromkeys(links, self.way_ms / 1000)
+        wire.one_way_delays_s = Lossy(ways_s, self._lossy) if self._lossy else ways_s
         world.before_healing = self._sell
 
     async def _sell(self) -> None:
@@ -79,7 +79,7 @@ class Shop:
         self.rounds = [final.certificate.round for final in finals]
 
     async def _order(self, host: Host, nonce: int) -> None:
-        raw = transaction(account_of(5), nonce, PAY, PAYEE, PRICES - 1)
+        raw = transaction(client_account(5), nonce, PAY, PAYEE, FEE_LEVELS - 1)
         digest, driver, final = keccak256(raw), host.driver, asyncio.Event()
         assert driver is not None
         stop = driver.heads.subscribe(
@@ -92,24 +92,24 @@ class Shop:
         stop()
         waited_ms = (self._world.loop.time() - began_s) * 1000
         messages = 3 if proposer == host.signer.address else 4
-        self.waits_ms.append(waited_ms)
+        self.latencies_ms.append(waited_ms)
         self.above_ms.append(waited_ms - messages * self.way_ms)
 
 
 @pytest.mark.parametrize("way_ms", [0, 5, 20, 75, 150])
-def test_an_order_waits_for_its_way_and_three_messages(way_ms: int) -> None:
+def test_order_latency_is_close_to_four_network_hops(way_ms: int) -> None:
     shop = Shop(way_ms)
     assert median(shop.above_ms) <= 25
     assert not any(shop.rounds), "nothing was wrong with any proposer"
 
 
-def test_a_link_that_loses_packets_at_most_doubles_the_wait() -> None:
+def test_lossy_link_at_most_doubles_median_latency() -> None:
     whole, lossy = Shop(20), Shop(20, lossy=("A", "B"))
-    assert median(lossy.waits_ms) <= 2 * median(whole.waits_ms)
+    assert median(lossy.latencies_ms) <= 2 * median(whole.latencies_ms)
 
 
 @pytest.mark.parametrize("way_ms", [20, 75, 150])
-def test_the_turn_of_a_dead_validator_costs_five_round_trips(way_ms: int) -> None:
+def test_offline_proposer_adds_at_most_five_round_trips_of_latency(way_ms: int) -> None:
     """The first turn is excluded, because the failure has not been detected yet."""
     shop = Shop(way_ms, dead="B")
     _first, second, *_ = sorted(shop.above_ms, reverse=True)

@@ -7,19 +7,27 @@ from dataclasses import replace
 import pytest
 
 from chandlery.node.chain.validators import MessageCode
-from chandlery.node.simulation.machine.disk import Moment
-from chandlery.node.simulation.machine.ledger import NOTICE, SETTINGS
-from chandlery.node.simulation.machine.virtual_time import OWNER, START_S, VirtualLoop
-from chandlery.node.simulation.plan import Fault, Kind, Plan, base_plan
+from chandlery.node.simulation.machine.disk import PowerCutTiming
+from chandlery.node.simulation.machine.ledger import NOTICE_BLOCKS, SETTINGS
+from chandlery.node.simulation.machine.virtual_time import (
+    OWNER,
+    START_TIME_S,
+    VirtualLoop,
+)
+from chandlery.node.simulation.plan import Fault, FaultKind, Plan, base_plan
 from chandlery.node.simulation.run import simulate, simulate_with
-from chandlery.node.simulation.world import World, consensus_of
+from chandlery.node.simulation.world import World, simulation_consensus
 from tests.common.wording import mentions
 from tests.node.simulation.test_partial_meshes import calm
 from tests.node.simulation.test_seeds import complaint
 
 # The power fails before, at and after every durable write of a scripted run.
 
-VALUES = {Moment.BEFORE: 0.0, Moment.AT: 0.25, Moment.AFTER: 0.5}
+VALUES = {
+    PowerCutTiming.BEFORE: 0.0,
+    PowerCutTiming.AT: 0.25,
+    PowerCutTiming.AFTER: 0.5,
+}
 SCRIPT = replace(
     base_plan(1, 4),
     spare="",
@@ -36,20 +44,20 @@ FIRST_WRITES = 25
 LATER_WRITES = 46
 
 
-def crashing(write: int, moment: Moment) -> Plan:
+def crashing(write: int, moment: PowerCutTiming) -> Plan:
     """Return the script with a power failure of A at its `write`-th durable write."""
-    fault = Fault(0.0, 3.0, Kind.WRITE, ("A",), write + VALUES[moment])
+    fault = Fault(0.0, 3.0, FaultKind.WRITE, ("A",), write + VALUES[moment])
     return replace(SCRIPT, faults=(fault,))
 
 
-def test_the_script_writes_often_enough() -> None:
+def test_crash_test_scenario_performs_enough_disk_writes() -> None:
     outcome = simulate(SCRIPT)
     assert not complaint(outcome)
     assert outcome.disk_writes["A"] > LATER_WRITES
     assert outcome.acknowledged > 3
 
 
-def test_a_fresh_network_begins_at_once() -> None:
+def test_new_network_finalizes_first_block_within_a_second() -> None:
     """Peers answer a repeated signature request, so no node waits for a
     third attempt.
     """
@@ -57,38 +65,40 @@ def test_a_fresh_network_begins_at_once() -> None:
     assert int(first.split()[0]) < 1_000
 
 
-@pytest.mark.parametrize("moment", list(Moment))
+@pytest.mark.parametrize("moment", list(PowerCutTiming))
 @pytest.mark.slow
-def test_a_crash_at_any_durable_write_loses_nothing(moment: Moment) -> None:
+def test_crash_at_any_early_durable_write_loses_nothing(moment: PowerCutTiming) -> None:
     assert_nothing_lost(range(1, FIRST_WRITES), moment)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("moment", list(Moment))
-def test_nor_does_a_crash_at_a_later_write(moment: Moment) -> None:
+@pytest.mark.parametrize("moment", list(PowerCutTiming))
+def test_crash_at_any_later_durable_write_loses_nothing(moment: PowerCutTiming) -> None:
     assert_nothing_lost(range(FIRST_WRITES, LATER_WRITES), moment)
 
 
-def assert_nothing_lost(writes: range, moment: Moment) -> None:
+def assert_nothing_lost(writes: range, moment: PowerCutTiming) -> None:
     for write in writes:
         outcome = simulate(crashing(write, moment))
         assert not complaint(outcome), write
         assert any("A  down: power cut at" in line for line in outcome.lines), write
 
 
-@pytest.mark.parametrize("moment", list(Moment))
+@pytest.mark.parametrize("moment", list(PowerCutTiming))
 @pytest.mark.slow
-def test_all_may_crash_at_the_same_write(moment: Moment) -> None:
+def test_network_recovers_when_all_nodes_crash_at_the_same_write(
+    moment: PowerCutTiming,
+) -> None:
     for write in range(2, FIRST_WRITES, 3):
         faults = tuple(
-            Fault(0.0, 3.0, Kind.WRITE, (name,), write + VALUES[moment])
+            Fault(0.0, 3.0, FaultKind.WRITE, (name,), write + VALUES[moment])
             for name in SCRIPT.validators
         )
         outcome = simulate(replace(SCRIPT, faults=faults))
         assert not complaint(outcome), write
 
 
-def test_a_crash_during_recovery_is_one_more_crash() -> None:
+def test_node_survives_a_crash_during_recovery() -> None:
     """The first durable writes after a restart belong to the recovery."""
     for write in range(1, 5):
 
@@ -101,7 +111,10 @@ def test_a_crash_during_recovery_is_one_more_crash() -> None:
                 world.loop.call_soon(arm)
 
             def arm() -> None:
-                host.disk.cut_at = host.disk.writes + write, Moment.AFTER
+                host.disk.power_cut_at = (
+                    host.disk.write_count + write,
+                    PowerCutTiming.AFTER,
+                )
 
             world.loop.call_at(2.0, cut)
             world.loop.call_at(3.0, lambda: world.loop.create_task(host.start()))
@@ -116,7 +129,7 @@ HOUR_S = 3_600.0
 
 def all_ahead(until_s: float, *more: Fault) -> Plan:
     """Return a plan in which every clock is an hour ahead from 2 s until `until_s`."""
-    ahead = Fault(2.0, until_s, Kind.JUMP, SCRIPT.validators, HOUR_S)
+    ahead = Fault(2.0, until_s, FaultKind.JUMP, SCRIPT.validators, HOUR_S)
     return replace(SCRIPT, faults=(ahead, *more))
 
 
@@ -128,7 +141,7 @@ def timestamps(plan: Plan) -> list[tuple[int, int]]:
     return [(f.at_ms, f.block.header.timestamp) for f in finals]
 
 
-def test_a_chain_goes_on_at_once_when_clocks_that_were_ahead_are_put_right() -> None:
+def test_chain_continues_after_fast_clocks_are_corrected() -> None:
     made = timestamps(all_ahead(4.0))
     latest = max(time for _, time in made)
     after = [time for at_ms, time in made if at_ms > 4_500]
@@ -140,7 +153,7 @@ def test_a_chain_goes_on_at_once_when_clocks_that_were_ahead_are_put_right() -> 
 @pytest.mark.parametrize("until_s", [3.7, 4.4])
 def test_a_block_prepared_while_clocks_were_ahead_becomes_final(until_s: float) -> None:
     """COMMITs are lost in the meantime, so the block must be proposed again later."""
-    lost = Fault(1.9, until_s + 0.2, Kind.MUTE, (), float(MessageCode.COMMIT))
+    lost = Fault(1.9, until_s + 0.2, FaultKind.MUTE, (), float(MessageCode.COMMIT))
     made = timestamps(all_ahead(until_s, lost))
     assert any(at_ms > 5_000 for at_ms, _ in made)
 
@@ -148,25 +161,25 @@ def test_a_block_prepared_while_clocks_were_ahead_becomes_final(until_s: float) 
 def test_nodes_that_run_before_the_genesis_time_wait_for_it() -> None:
     made = timestamps(replace(SCRIPT, founded_s=4))
     assert made[0][0] >= 4_000
-    assert all(time <= START_S + at_ms // 1000 for at_ms, time in made)
+    assert all(time <= START_TIME_S + at_ms // 1000 for at_ms, time in made)
     assert len(made) > 2
 
 
-def test_a_clock_that_is_put_right_before_the_genesis_time_starts_nothing() -> None:
+def test_two_briefly_fast_clocks_do_not_start_chain_before_genesis() -> None:
     """Two clocks are an hour ahead for a second, and two validators are not
     a quorum.
     """
-    ahead = Fault(0.5, 1.5, Kind.JUMP, SCRIPT.validators[:2], HOUR_S)
+    ahead = Fault(0.5, 1.5, FaultKind.JUMP, SCRIPT.validators[:2], HOUR_S)
     made = timestamps(replace(SCRIPT, founded_s=4, faults=(ahead,)))
     assert made[0][0] >= 4_000
 
 
 # A paused process does nothing, and handles its queued events in order on resuming.
 
-PAUSED = Fault(2.0, 5.0, Kind.PAUSE, ("A",))
+PAUSED = Fault(2.0, 5.0, FaultKind.PAUSE, ("A",))
 
 
-def test_callbacks_of_a_paused_process_wait_in_their_order() -> None:
+def test_callbacks_of_paused_process_run_in_order_on_resume() -> None:
     loop = VirtualLoop()
     owned = copy_context()
     owned.run(OWNER.set, "A")
@@ -199,7 +212,7 @@ def test_a_paused_host_neither_sends_nor_signs_nor_stores() -> None:
 
 
 def test_a_host_killed_while_it_is_paused_starts_again() -> None:
-    kill = Fault(3.0, 4.0, Kind.KILL, ("A",))
+    kill = Fault(3.0, 4.0, FaultKind.KILL, ("A",))
     outcome = simulate_with(replace(SCRIPT, faults=(PAUSED, kill)), lambda _: None)
     assert not complaint(outcome)
     assert any("A  start 2" in line for line in outcome.lines)
@@ -207,17 +220,17 @@ def test_a_host_killed_while_it_is_paused_starts_again() -> None:
 
 # Hosts that change address find each other through their peers, without manual edits.
 
-MOVES = tuple(Fault(3.0, 3.0, Kind.MOVE, (name,)) for name in "AB")
+MOVES = tuple(Fault(3.0, 3.0, FaultKind.MOVE, (name,)) for name in "AB")
 PLAN = replace(calm(4), faults=MOVES, heal_s=4.0)
 
 
-def test_two_that_move_at_the_same_moment_find_each_other() -> None:
+def test_two_nodes_changing_address_simultaneously_reconnect() -> None:
     assert not complaint(simulate_with(PLAN, lambda _: None))
 
 
-def test_without_records_they_are_lost_and_the_checker_says_so() -> None:
+def test_checker_detects_moved_nodes_without_address_records() -> None:
     def silence(world: World) -> None:
-        world.wire.insist = lambda *_: None
+        world.network.deliver_reliably = lambda *_: None
 
     outcome = simulate_with(PLAN, silence)
     [finding] = outcome.verdict.findings
@@ -226,8 +239,8 @@ def test_without_records_they_are_lost_and_the_checker_says_so() -> None:
 
 # These tests change the chain's settings while faults are active.
 
-CHANGE = Fault(2.0, 16.0, Kind.CHANGE, (), 1.0)
-FIRST = consensus_of(4).gas_limit
+CHANGE = Fault(2.0, 16.0, FaultKind.CHANGE, (), 1.0)
+FIRST = simulation_consensus(4).gas_limit
 
 
 def gas_limits(*faults: Fault) -> list[int]:
@@ -237,32 +250,32 @@ def gas_limits(*faults: Fault) -> list[int]:
     assert not complaint(simulate_with(plan, held.append))
     finals = [f.block.header for f in held[0].history.finals if f.host == "A"]
     found = [header.gas_limit for header in finals]
-    assert found.index(SETTINGS[1][-1]) > NOTICE
+    assert found.index(SETTINGS[1][-1]) > NOTICE_BLOCKS
     return list(dict.fromkeys(found))
 
 
 @pytest.mark.parametrize(
     "fault",
     [
-        Fault(2.5, 9.0, Kind.KILL, ("A",)),
-        Fault(2.5, 9.0, Kind.SPLIT, ("A",)),
-        Fault(2.9, 4.0, Kind.BLACKOUT),
+        Fault(2.5, 9.0, FaultKind.KILL, ("A",)),
+        Fault(2.5, 9.0, FaultKind.SPLIT, ("A",)),
+        Fault(2.9, 4.0, FaultKind.BLACKOUT),
     ],
     ids=lambda fault: str(fault.kind),
 )
-def test_who_misses_the_change_goes_on_with_the_others(fault: Fault) -> None:
+def test_node_that_misses_a_settings_change_catches_up(fault: Fault) -> None:
     assert gas_limits(fault) == [FIRST, SETTINGS[1][-1]]
 
 
-def test_settings_change_again_and_again() -> None:
-    later = Fault(8.0, 16.0, Kind.CHANGE, (), 2.0)
+def test_successive_settings_changes_all_take_effect() -> None:
+    later = Fault(8.0, 16.0, FaultKind.CHANGE, (), 2.0)
     assert gas_limits(later) == [FIRST, SETTINGS[1][-1], SETTINGS[2][-1]]
 
 
-def test_seeds_draw_changes() -> None:
+def test_some_random_plans_include_settings_changes() -> None:
     changed = [
         seed
         for seed in range(40)
-        if any(fault.kind is Kind.CHANGE for fault in base_plan(seed).faults)
+        if any(fault.kind is FaultKind.CHANGE for fault in base_plan(seed).faults)
     ]
     assert 2 < len(changed) < 20

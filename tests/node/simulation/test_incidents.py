@@ -10,11 +10,17 @@ from chandlery.node.consensus.safety import SafetyState
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.loop import RefusedForSafety
 from chandlery.node.driver.ports import StorageFailed
-from chandlery.node.simulation.machine.keys import address_of
-from chandlery.node.simulation.plan import RESTORES, Fault, Kind, plan_of, quorum_of
+from chandlery.node.simulation.machine.keys import host_address
+from chandlery.node.simulation.plan import (
+    RESTORE_FAULTS,
+    Fault,
+    FaultKind,
+    plan_from_seed,
+    quorum_size,
+)
 from chandlery.node.simulation.run import simulate, simulate_with
 from chandlery.node.simulation.world import World
-from chandlery.node.transport.rate_limits import MAX_SCORE, REPORT_PENALTY
+from chandlery.node.transport.rate_limits import BAN_SCORE, REPORT_PENALTY
 from tests.node.simulation.test_faults import SCRIPT
 from tests.node.simulation.test_run import run
 
@@ -33,41 +39,45 @@ def findings_after(action: Callable[[Driver], None]) -> tuple[str, World]:
 
 
 def test_random_plans_use_every_fault_and_leave_a_healthy_quorum() -> None:
-    plans = [plan_of(seed) for seed in range(1_000, 1_600)]
-    assert {fault.kind for plan in plans for fault in plan.faults} == set(Kind)
+    plans = [plan_from_seed(seed) for seed in range(1_000, 1_600)]
+    assert {fault.kind for plan in plans for fault in plan.faults} == set(FaultKind)
     for plan in plans:
-        lost = plan.hosts_with(Kind.LOST_LOG, Kind.FOREIGN_LOG, *RESTORES)
-        others = {*plan.faulty, *plan.impaired, *lost}
-        assert plan.size - len(others) >= quorum_of(plan.size)
+        lost = plan.hosts_with_fault(
+            FaultKind.LOST_LOG, FaultKind.FOREIGN_LOG, *RESTORE_FAULTS
+        )
+        others = {*plan.faulty, *plan.impaired_hosts, *lost}
+        assert plan.size - len(others) >= quorum_size(plan.size)
 
 
-@pytest.mark.parametrize("kind", [Kind.KILL, Kind.PAUSE, Kind.FULL, Kind.DEAF])
-def test_permanent_fault_outlasts_healing(kind: Kind) -> None:
+@pytest.mark.parametrize(
+    "kind", [FaultKind.KILL, FaultKind.PAUSE, FaultKind.FULL, FaultKind.DEAF]
+)
+def test_permanent_fault_persists_after_the_network_heals(kind: FaultKind) -> None:
     _, world = run(Fault(1.0, math.inf, kind, ("A",), trigger="COMMIT"), plan=SHORT)
     assert sorted(world.history.resumed_ms) == ["B", "C", "D"]
 
 
-def test_permanent_faults_within_the_quorum_fail_the_liveness_check() -> None:
-    faults = tuple(Fault(1.0, math.inf, Kind.KILL, (name,)) for name in "AB")
+def test_losing_the_quorum_permanently_fails_the_liveness_check() -> None:
+    faults = tuple(Fault(1.0, math.inf, FaultKind.KILL, (name,)) for name in "AB")
     findings = simulate(replace(SHORT, faults=faults)).verdict.findings
     assert findings[0].startswith("liveness: C")
 
 
-@pytest.mark.parametrize("kind", [Kind.SLOW_DISK, Kind.SLOW_EXECUTION])
-def test_slow_host_falls_behind(kind: Kind) -> None:
+@pytest.mark.parametrize("kind", [FaultKind.SLOW_DISK, FaultKind.SLOW_EXECUTION])
+def test_slow_host_falls_behind(kind: FaultKind) -> None:
     _, world = run(Fault(0.0, math.inf, kind, ("A",), 2.0), plan=SHORT)
     assert 0 < world.hosts["A"].height < world.hosts["B"].height
 
 
 def test_penalties_between_honest_nodes_are_reported_and_lead_to_a_ban() -> None:
     def penalize(driver: Driver) -> None:
-        for _ in range(MAX_SCORE // REPORT_PENALTY):
-            driver.inbox.context.ports.network.report(address_of("B"), "no reason")
+        for _ in range(BAN_SCORE // REPORT_PENALTY):
+            driver.inbox.context.ports.network.report(host_address("B"), "no reason")
 
     findings, world = findings_after(penalize)
     assert "A penalized honest B" in findings
-    world.wire.dial()
-    assert sorted(world.wire.ports["A"].links) == ["C", "D"]
+    world.network.redial_all()
+    assert sorted(world.network.ports["A"].links) == ["C", "D"]
 
 
 @pytest.mark.parametrize("kind", [RefusedForSafety, StorageFailed])
@@ -77,14 +87,17 @@ def test_exit_without_an_injected_cause_is_reported(kind: type[Exception]) -> No
 
 
 def test_signing_ban_with_an_intact_log_is_reported() -> None:
-    findings, _ = findings_after(lambda driver: driver.inbox.own._forbid(1_000))
+    findings, _ = findings_after(
+        lambda driver: driver.inbox.own_signatures._forbid_signing(1_000)
+    )
     assert "A stopped signing" in findings
 
 
-def test_lock_that_a_restart_would_lose_is_reported_without_a_restart(
+def test_checker_detects_lock_missing_from_safety_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(
-        "chandlery.node.simulation.observer.state_of", lambda _: SafetyState()
+        "chandlery.node.simulation.observer.decode_safety_state",
+        lambda _: SafetyState(),
     )
     assert "a different lock" in simulate(SHORT).verdict.findings[0]

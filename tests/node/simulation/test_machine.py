@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from chandlery.node.chain.block import Block, prev_randao_of
+from chandlery.node.chain.block import Block, derive_prev_randao
 from chandlery.node.driver.ports import DiskFull, StorageFailed
 from chandlery.node.execution.executor import (
     BlockEnv,
@@ -17,20 +17,20 @@ from chandlery.node.execution.executor import (
     UnknownState,
 )
 from chandlery.node.primitives.types import Hash32
-from chandlery.node.simulation.clients import PAYEE, account_of
-from chandlery.node.simulation.machine.disk import Disk, Moment, PowerLost
-from chandlery.node.simulation.machine.keys import address_of
+from chandlery.node.simulation.clients import PAYEE, client_account
+from chandlery.node.simulation.machine.disk import Disk, PowerCutTiming, PowerLost
+from chandlery.node.simulation.machine.keys import host_address
 from chandlery.node.simulation.machine.ledger import (
-    KEPT_EXECUTIONS,
+    MAX_CACHED_EXECUTIONS,
     PAY,
     Execution,
-    Executions,
+    ExecutionCache,
     Ledger,
     StateDisk,
     transaction,
 )
-from chandlery.node.simulation.machine.virtual_time import START_S
-from chandlery.node.simulation.world import genesis_of
+from chandlery.node.simulation.machine.virtual_time import START_TIME_S
+from chandlery.node.simulation.world import simulation_genesis
 
 PATH = Path("file")
 
@@ -59,7 +59,7 @@ def test_a_power_cut_keeps_what_was_synced_and_a_prefix_of_the_rest() -> None:
     assert {b"durable", b"durable+more", b"durable+m"} <= found
 
 
-def test_a_killed_process_loses_nothing_that_was_written() -> None:
+def test_process_kill_keeps_unsynced_writes() -> None:
     disk, file = written(1)
     disk.pwrite(file, b"+more", 7)
     disk.crash(is_power_cut=False)
@@ -67,10 +67,10 @@ def test_a_killed_process_loses_nothing_that_was_written() -> None:
     assert disk.read(PATH) == b"durable+more"
 
 
-@pytest.mark.parametrize("moment", list(Moment))
-def test_the_power_fails_at_the_write_that_was_named(moment: Moment) -> None:
+@pytest.mark.parametrize("moment", list(PowerCutTiming))
+def test_power_cut_happens_at_the_configured_write(moment: PowerCutTiming) -> None:
     disk, file = written(2)
-    disk.cut_at = (disk.writes + 2, moment)
+    disk.power_cut_at = (disk.write_count + 2, moment)
     disk.pwrite(file, b"1", 7)
     disk.sync(file)
     disk.pwrite(file, b"2", 8)
@@ -78,11 +78,11 @@ def test_the_power_fails_at_the_write_that_was_named(moment: Moment) -> None:
         disk.sync(file)
     with pytest.raises(PowerLost):
         disk.pwrite(file, b"3", 9)
-    kept = b"durable12" if moment is Moment.AFTER else b"durable1"
-    assert disk.durable("file") == kept
+    kept = b"durable12" if moment is PowerCutTiming.AFTER else b"durable1"
+    assert disk.durable_content("file") == kept
 
 
-def test_a_new_name_is_durable_only_after_its_folder_was_synced() -> None:
+def test_rename_is_not_durable_before_directory_sync() -> None:
     left = set()
     for seed in range(50):
         disk, _ = written(seed)
@@ -95,18 +95,18 @@ def test_a_new_name_is_durable_only_after_its_folder_was_synced() -> None:
     assert left == {b"durable", b"newer"}
 
 
-def test_a_transaction_of_the_store_happens_or_not() -> None:
+def test_store_commit_interrupted_by_power_cut_is_atomic() -> None:
     happened = set()
     for seed in range(50):
         disk, done = Disk(Random(seed)), list[int]()
-        disk.cut_at = (1, Moment.AT)
+        disk.power_cut_at = (1, PowerCutTiming.AT)
         with pytest.raises(PowerLost):
             disk.commit(lambda done=done: done.append(1))  # type: ignore[misc]
         happened.add(len(done))
     assert happened == {0, 1}
 
 
-def test_full_and_failing_disks_say_so() -> None:
+def test_simulated_full_and_failing_disks_raise_errors() -> None:
     disk, file = written(3)
     disk.is_full = True
     with pytest.raises(OSError, match="no room"):
@@ -123,10 +123,10 @@ def test_full_and_failing_disks_say_so() -> None:
 
 # Ledgers that share execution results must behave like independent ones.
 
-GENESIS = genesis_of(4)
+GENESIS = simulation_genesis(4)
 
 
-def ledger(shared: Executions | None = None) -> Ledger:
+def ledger(shared: ExecutionCache | None = None) -> Ledger:
     return Ledger(GENESIS, StateDisk(), shared)
 
 
@@ -135,18 +135,18 @@ def build(one: Ledger, nonce: int = 0) -> BuiltBlock:
     rules = GENESIS.consensus.header_rules
     env = BlockEnv(
         number=1,
-        timestamp=START_S,
-        coinbase=address_of("A"),
+        timestamp=START_TIME_S,
+        coinbase=host_address("A"),
         gas_limit=rules.gas_limit,
         base_fee_per_gas=rules.base_fee_after(GENESIS.header),
-        prev_randao=prev_randao_of(GENESIS.digest, 1),
+        prev_randao=derive_prev_randao(GENESIS.digest, 1),
     )
-    raw = transaction(account_of(2), nonce, PAY, PAYEE, 7)
+    raw = transaction(client_account(2), nonce, PAY, PAYEE, 7)
     return one.build(GENESIS.header, env, [raw], BuildLimits(10**6, 10**6, 1_000))
 
 
-def test_what_one_has_executed_the_other_need_not() -> None:
-    shared = Executions()
+def test_hosts_share_cached_block_execution_results() -> None:
+    shared = ExecutionCache()
     one, other, alone = ledger(shared), ledger(shared), ledger()
     built = build(one)
     assert shared.get(built.block) is not None
@@ -155,15 +155,15 @@ def test_what_one_has_executed_the_other_need_not() -> None:
         assert each.pending_count == 1
         each.commit(built.executed.digest)
         assert each.head == (1, built.executed.digest)
-        accounts = [account_of(2), PAYEE]
+        accounts = [client_account(2), PAYEE]
         assert each.view(built.executed.digest).accounts(accounts)[0][0] == 1
 
 
-def test_a_result_counts_on_its_own_parent_state_alone() -> None:
-    shared = Executions()
+def test_cached_execution_applies_only_to_the_same_parent_state() -> None:
+    shared = ExecutionCache()
     built = build(ledger(shared))
     elsewhere = ledger(shared)
-    poorer = replace(elsewhere._newest, accounts={})
+    poorer = replace(elsewhere._latest_state, accounts={})
     elsewhere._states = {poorer.digest: poorer}
     with pytest.raises(BlockInvalid):
         elsewhere.execute(built.block)
@@ -172,8 +172,8 @@ def test_a_result_counts_on_its_own_parent_state_alone() -> None:
         elsewhere.execute(built.block)
 
 
-def test_invalid_blocks_are_found_by_each_for_itself() -> None:
-    shared = Executions()
+def test_invalid_block_results_are_not_cached() -> None:
+    shared = ExecutionCache()
     block = Block.decode(build(ledger()).block)
     header = replace(block.header, state_root=Hash32(bytes(32)))
     forged = Block(header, block.transactions).encode()
@@ -183,12 +183,12 @@ def test_invalid_blocks_are_found_by_each_for_itself() -> None:
     assert shared.get(forged) is None
 
 
-def test_only_the_newest_are_kept() -> None:
-    shared = Executions()
+def test_execution_cache_evicts_the_oldest_result() -> None:
+    shared = ExecutionCache()
     made = build(ledger(shared))
     found = shared.get(made.block)
     assert isinstance(found, Execution)
-    for number in range(KEPT_EXECUTIONS):
-        shared.keep(b"%d" % number, found)
+    for number in range(MAX_CACHED_EXECUTIONS):
+        shared.put(b"%d" % number, found)
     assert shared.get(made.block) is None
     assert shared.get(b"0") is found

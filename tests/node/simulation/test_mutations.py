@@ -5,18 +5,18 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Any
 
-from chandlery.node.chain.block import NAMES, Block
+from chandlery.node.chain.block import HEADER_FIELD_NAMES, Block
 from chandlery.node.chain.validators import SigningDomain
 from chandlery.node.consensus.codec import sign_draft
 from chandlery.node.consensus.messages import BlockReference, Proposal, ProposalDraft
 from chandlery.node.gossip.messages import BlockByDigest
-from chandlery.node.simulation.machine.keys import SimulatedSigner, address_of
-from chandlery.node.simulation.machine.network import decoded
+from chandlery.node.simulation.machine.keys import SimulatedSigner, host_address
+from chandlery.node.simulation.machine.network import encode_and_decode
 from chandlery.node.simulation.mutations import Mutator
-from chandlery.node.simulation.world import CHAIN_ID, genesis_of
+from chandlery.node.simulation.world import CHAIN_ID, simulation_genesis
 from chandlery.node.transport.frames import FrameError
 
-HEADER = genesis_of(4).header
+HEADER = simulation_genesis(4).header
 DOMAIN = SigningDomain(CHAIN_ID, HEADER.digest)
 DRAFT = ProposalDraft(
     Proposal(1, 0, HEADER.digest), BlockReference(HEADER, (HEADER.digest,))
@@ -35,11 +35,11 @@ def received_proposals(author: str, count: int) -> list[Any]:
         sign_draft(DRAFT, DOMAIN, SimulatedSigner(author)), count
     ):
         with suppress(FrameError):
-            found.append(decoded(made, DOMAIN))
+            found.append(encode_and_decode(made, DOMAIN))
     return found
 
 
-def test_unknown_message_type_is_mutated_one_field_at_a_time() -> None:
+def test_mutator_changes_one_field_at_a_time_in_any_message_type() -> None:
     @dataclass(frozen=True)
     class Novel:
         number: int = 5
@@ -55,26 +55,26 @@ def test_unknown_message_type_is_mutated_one_field_at_a_time() -> None:
     assert changed == {("number",), ("flag",), ("items",)}
 
 
-def test_own_proposal_is_signed_again_after_a_change_to_any_header_field() -> None:
+def test_mutator_resigns_own_proposal_after_changing_a_header_field() -> None:
     changed = {
         name
         for message in received_proposals("A", 3_000)
-        for name in NAMES
-        if message.signed.author == address_of("A")
+        for name in HEADER_FIELD_NAMES
+        if message.signed.author == host_address("A")
         and getattr(message.block.header, name) != getattr(HEADER, name)
     }
-    assert changed == set(NAMES)
+    assert changed == set(HEADER_FIELD_NAMES)
 
 
-def test_foreign_proposal_keeps_its_author_only_if_unsigned_data_changed() -> None:
+def test_mutator_cannot_forge_signed_payload_of_another_validator() -> None:
     by_b = [
-        m for m in received_proposals("B", 300) if m.signed.author == address_of("B")
+        m for m in received_proposals("B", 300) if m.signed.author == host_address("B")
     ]
     assert {message.signed.payload for message in by_b} == {DRAFT.payload}
     assert any(message.block != DRAFT.block for message in by_b)
 
 
-def test_encoded_block_is_mutated_by_its_fields() -> None:
+def test_mutator_changes_fields_inside_an_encoded_block() -> None:
     block = Block(HEADER, (b"\x02transaction",))
     padded = replace(block, transactions=(*block.transactions, b""))
     made = mutations_by_a(BlockByDigest(1, block.encode()), 200)

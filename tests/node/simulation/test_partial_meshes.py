@@ -14,10 +14,15 @@ import pytest
 
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.gossip.messages import CollectSignatures, Unlinked
-from chandlery.node.simulation.history import CONSENSUS, describe
-from chandlery.node.simulation.machine.keys import NAMES
-from chandlery.node.simulation.machine.network import Port
-from chandlery.node.simulation.plan import Plan, base_plan, liars_survived, quorum_of
+from chandlery.node.simulation.history import CONSENSUS_TYPES, describe
+from chandlery.node.simulation.machine.keys import HOST_NAMES
+from chandlery.node.simulation.machine.network import NetworkPort
+from chandlery.node.simulation.plan import (
+    Plan,
+    base_plan,
+    byzantine_tolerated,
+    quorum_size,
+)
 from chandlery.node.simulation.run import simulate_with
 from chandlery.node.simulation.world import World
 from tests.node.simulation.test_seeds import complaint
@@ -51,11 +56,11 @@ def component(names: Iterable[str], graph: Graph) -> set[str]:
 
 def graphs_of(size: int) -> list[Graph]:
     """Return all graphs of `size` validators in which a quorum is connected."""
-    names = NAMES[:size]
+    names = HOST_NAMES[:size]
     links = list(combinations(names, 2))
     subsets = [s for n in range(len(links) + 1) for s in combinations(links, n)]
     found = map(frozenset, subsets)
-    return [g for g in found if len(component(names, g)) >= quorum_of(size)]
+    return [g for g in found if len(component(names, g)) >= quorum_size(size)]
 
 
 def shapes_of(size: int) -> list[Graph]:
@@ -64,8 +69,8 @@ def shapes_of(size: int) -> list[Graph]:
     for graph in graphs_of(size):
         if graph not in seen:
             shapes.append(graph)
-            for order in permutations(NAMES[:size]):
-                named = dict(zip(NAMES, order, strict=False))
+            for order in permutations(HOST_NAMES[:size]):
+                named = dict(zip(HOST_NAMES, order, strict=False))
                 renamed = (sorted((named[a], named[b])) for a, b in graph)
                 seen.add(frozenset((a, b) for a, b in renamed))
     return shapes
@@ -93,7 +98,7 @@ class Tour:
                 if name in dead:
                     self._world.hosts[name].crash(False, "dead")
                 else:
-                    self._world._revive(self._world.hosts[name])
+                    self._world._restart_host(self._world.hosts[name])
             alive = component([name for name in names if name not in dead], graph)
             if not await self._is_going_on(alive):
                 links = " ".join(a + b for a, b in sorted(graph))
@@ -102,9 +107,9 @@ class Tour:
 
     def _relink(self, cut: set[Link]) -> None:
         for link in sorted(cut - self._cut):
-            self._world.wire.sever(*link)
+            self._world.network.sever(*link)
         for link in sorted(self._cut - cut):
-            self._world.wire.mend(*link)
+            self._world.network.heal(*link)
         self._cut = cut
 
     async def _is_going_on(self, names: set[str]) -> bool:
@@ -135,17 +140,17 @@ def with_deaths(
     """
     for graph in graphs:
         yield graph, ""
-        names = NAMES[:size]
-        dead = "".join(random.sample(names, liars_survived(size)))
+        names = HOST_NAMES[:size]
+        dead = "".join(random.sample(names, byzantine_tolerated(size)))
         left = component([name for name in names if name not in dead], graph)
-        if len(left) >= quorum_of(size):
+        if len(left) >= quorum_size(size):
             yield graph, dead
 
 
 def sparse_graphs(size: int, random: Random) -> Iterator[Graph]:
     """Yield random trees with at most two extra links."""
     while True:
-        names = random.sample(NAMES[:size], size)
+        names = random.sample(HOST_NAMES[:size], size)
         tree = [(random.choice(names[:n]), names[n]) for n in range(1, size)]
         more = [random.sample(names, 2) for _ in range(random.randrange(3))]
         links = (sorted(link) for link in (*tree, *more))
@@ -153,11 +158,11 @@ def sparse_graphs(size: int, random: Random) -> Iterator[Graph]:
 
 
 @pytest.mark.parametrize("size", [4, 5])
-def test_every_graph_that_connects_a_quorum_is_enough(size: int) -> None:
+def test_chain_progresses_on_every_topology_that_connects_a_quorum(size: int) -> None:
     go_through(size, [*with_deaths(size, shapes_of(size), Random(size))])
 
 
-def test_seven_validators_go_on_over_few_links() -> None:
+def test_seven_validators_progress_on_sparse_topologies() -> None:
     random = Random(7)
     go_through(7, [*with_deaths(7, islice(sparse_graphs(7, random), 8), random)])
 
@@ -165,24 +170,26 @@ def test_seven_validators_go_on_over_few_links() -> None:
 @pytest.mark.long
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize("size", [4, 5, 7, 10])
-def test_many_more_graphs_are_enough(size: int) -> None:
+def test_chain_progresses_on_many_more_partial_topologies(size: int) -> None:
     random = Random(size)
     every = graphs_of(size) if size < 7 else islice(sparse_graphs(size, random), 300)
     graphs = random.sample(every, len(every)) if isinstance(every, list) else every
     go_through(size, [*with_deaths(size, graphs, random)])
 
 
-def test_a_full_mesh_carries_nothing_for_others() -> None:
+def test_no_messages_are_relayed_in_a_full_mesh() -> None:
     """Each consensus message comes from its author, and no missing links
     are announced.
     """
     strange: list[str] = []
 
     def prepare(world: World) -> None:
-        carry = world.wire.carry
+        carry = world.network.carry
 
-        def watched(source: Port, targets: list[Port], message: WireMessage) -> None:
-            if isinstance(message, CONSENSUS):
+        def watched(
+            source: NetworkPort, targets: list[NetworkPort], message: WireMessage
+        ) -> None:
+            if isinstance(message, CONSENSUS_TYPES):
                 is_strange = message.signed.author != source.address
             else:
                 is_strange = isinstance(message, Unlinked | CollectSignatures)
@@ -190,7 +197,7 @@ def test_a_full_mesh_carries_nothing_for_others() -> None:
                 strange.append(f"{source.name} {describe(message)}")
             carry(source, targets, message)
 
-        world.wire.carry = watched
+        world.network.carry = watched
 
     outcome = simulate_with(calm(7), prepare)
     assert not complaint(outcome)

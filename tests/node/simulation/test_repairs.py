@@ -2,19 +2,19 @@
 
 import pytest
 
-from chandlery.node.simulation.plan import RESTORES, Fault, Kind
+from chandlery.node.simulation.plan import RESTORE_FAULTS, Fault, FaultKind
 from tests.node.simulation.test_run import run, signed_by
 
 
-@pytest.mark.parametrize("kind", RESTORES, ids=lambda kind: kind.name)
-def test_repaired_validator_signs_again_automatically(kind: Kind) -> None:
+@pytest.mark.parametrize("kind", RESTORE_FAULTS, ids=lambda kind: kind.name)
+def test_repaired_validator_signs_again_automatically(kind: FaultKind) -> None:
     _, world = run(Fault(2.0, 2.5, kind, ("A",), 0.5))
     assert signed_by(world, "A", 2_500)
     has_waited = any("restarts to sign above" in line for line in world.history.lines)
-    assert has_waited == (kind is not Kind.LOST_BLOCKS)
+    assert has_waited == (kind is not FaultKind.LOST_BLOCKS)
 
 
 def test_network_restored_during_a_commit_keeps_the_lock_and_resumes() -> None:
-    _, world = run(Fault(2.0, 2.5, Kind.RESTORE_ALL, (), 0.5, "COMMIT"))
+    _, world = run(Fault(2.0, 2.5, FaultKind.RESTORE_ALL, (), 0.5, "COMMIT"))
     assert sum("restored at" in line for line in world.history.lines) == 4
     assert all(signed_by(world, name, 5_000) for name in "ABCD")

@@ -9,8 +9,8 @@ from dataclasses import replace
 import pytest
 
 from chandlery.node.consensus.messages import Commit
-from chandlery.node.simulation.history import FirstSent
-from chandlery.node.simulation.plan import Fault, Kind, Plan, plan_of
+from chandlery.node.simulation.history import SentMessageRecord
+from chandlery.node.simulation.plan import Fault, FaultKind, Plan, plan_from_seed
 from chandlery.node.simulation.run import Outcome, shrink, simulate, simulate_with
 from chandlery.node.simulation.world import World
 from tests.common.wording import mentions
@@ -34,25 +34,27 @@ def digests_of(hash_seed: str) -> list[str]:
 
 
 @pytest.mark.slow
-def test_no_event_log_depends_on_how_strings_are_hashed() -> None:
+def test_event_logs_do_not_depend_on_python_hash_seed() -> None:
     first, second = digests_of("3"), digests_of("4")
     assert len(first) == SEEDS
     assert first == second
 
 
 @pytest.mark.slow
-def test_a_run_within_the_same_process_repeats_itself() -> None:
-    first, second = simulate(plan_of(5)), simulate(plan_of(5))
+def test_same_seed_gives_identical_runs_in_one_process() -> None:
+    first, second = simulate(plan_from_seed(5)), simulate(plan_from_seed(5))
     assert first.digest == second.digest
     assert first.lines == second.lines
-    assert simulate(plan_of(6)).digest != first.digest
+    assert simulate(plan_from_seed(6)).digest != first.digest
 
 
 # Shrinking keeps only the faults that a failure needs, and reports their positions.
 
 
-def test_only_what_the_failure_needs_is_left() -> None:
-    plan = next(plan for seed in range(99) if len((plan := plan_of(seed)).faults) > 6)
+def test_shrinking_keeps_only_faults_needed_for_the_failure() -> None:
+    plan = next(
+        plan for seed in range(99) if len((plan := plan_from_seed(seed)).faults) > 6
+    )
     needed = (plan.faults[1], plan.faults[4])
 
     def is_failing(candidate: Plan) -> bool:
@@ -63,11 +65,11 @@ def test_only_what_the_failure_needs_is_left() -> None:
     assert plan.with_faults(kept).liars == ()
 
 
-def test_plans_keep_to_what_the_protocol_promises() -> None:
+def test_random_plans_have_at_most_f_faulty_validators() -> None:
     for seed in range(300):
-        plan = plan_of(seed)
+        plan = plan_from_seed(seed)
         assert len(plan.faulty) <= (plan.size - 1) // 3
-        assert plan_of(seed) == plan
+        assert plan_from_seed(seed) == plan
 
 
 # These tests cover `recover` with lost, foreign, outdated and copied safety logs.
@@ -83,7 +85,7 @@ def run(*faults: Fault, plan: Plan = CALM) -> tuple[Outcome, World]:
     return outcome, held[0]
 
 
-def signed_by(world: World, name: str, from_ms: int) -> list[FirstSent]:
+def signed_by(world: World, name: str, from_ms: int) -> list[SentMessageRecord]:
     return [s for s in world.history.signed if s.host == name and s.at_ms >= from_ms]
 
 
@@ -94,19 +96,23 @@ def ends(world: World) -> list[tuple[str, object]]:
     return list(zip(names, codes, strict=True))
 
 
-@pytest.mark.parametrize("kind", [Kind.LOST_LOG, Kind.FOREIGN_LOG])
-def test_a_validator_without_its_own_log_follows_and_signs_nothing(kind: Kind) -> None:
+@pytest.mark.parametrize("kind", [FaultKind.LOST_LOG, FaultKind.FOREIGN_LOG])
+def test_validator_without_own_safety_log_follows_without_signing(
+    kind: FaultKind,
+) -> None:
     _, world = run(Fault(2.0, 2.5, kind, ("A", "B")))
     assert signed_by(world, "A", 0)
     assert not signed_by(world, "A", 2_500)
     assert ends(world) == []
 
 
-@pytest.mark.parametrize("kind", [Kind.LOST_LOG, Kind.FOREIGN_LOG])
-def test_recovered_it_signs_again_above_what_it_may_have_signed(kind: Kind) -> None:
+@pytest.mark.parametrize("kind", [FaultKind.LOST_LOG, FaultKind.FOREIGN_LOG])
+def test_recovered_validator_signs_only_above_its_earlier_heights(
+    kind: FaultKind,
+) -> None:
     lost, recover = (
         Fault(2.0, 2.5, kind, ("A", "B")),
-        Fault(4.0, 4.3, Kind.RECOVER, "A"),
+        Fault(4.0, 4.3, FaultKind.RECOVER, "A"),
     )
     _, world = run(lost, replace(recover, hosts=("A",)))
     [by] = world.history.recovered
@@ -119,10 +125,10 @@ def test_recovered_it_signs_again_above_what_it_may_have_signed(kind: Kind) -> N
 
 
 def wipe(*names: str) -> Fault:
-    return Fault(2.0, 2.5, Kind.WIPE, names)
+    return Fault(2.0, 2.5, FaultKind.WIPE, names)
 
 
-def test_more_than_f_without_a_log_end_with_exit_code_3_and_the_others_wait() -> None:
+def test_more_than_f_lost_safety_logs_exit_nodes_and_stall_the_chain() -> None:
     _, world = run(wipe("A", "C"))
     assert sorted(ends(world)) == [("A", 3), ("C", 3)]
     recovered_ms = world.history.recovered[0].at_ms
@@ -130,7 +136,7 @@ def test_more_than_f_without_a_log_end_with_exit_code_3_and_the_others_wait() ->
     assert finals == []
 
 
-def test_after_all_were_recovered_the_chain_goes_on() -> None:
+def test_chain_resumes_after_all_validators_are_recovered() -> None:
     names = CALM.validators
     outcome, world = run(wipe(*names))
     assert sorted(ends(world)) == [(name, 3) for name in names]
@@ -150,12 +156,12 @@ def test_a_single_validator_without_its_log_waits_for_peers_and_then_exits() -> 
     assert 8_000 < world.history.ended[0].at_ms < 10_000
 
 
-def test_a_copy_of_a_running_host_silences_the_key_not_the_network() -> None:
+def test_cloned_validator_stops_signing_and_chain_continues() -> None:
     """Both hosts stop signing once they sign different payloads, here blocks with
     different timestamps. Until then they are indistinguishable and harmless.
     """
-    ahead = Fault(4.3, CALM.heal_s, Kind.JUMP, ("B",), 5.0)
-    outcome, world = run(Fault(4.1, 4.2, Kind.CLONE, ("B",)), ahead)
+    ahead = Fault(4.3, CALM.heal_s, FaultKind.JUMP, ("B",), 5.0)
+    outcome, world = run(Fault(4.1, 4.2, FaultKind.CLONE, ("B",)), ahead)
     assert "B2" in world.hosts
     assert outcome.recovery_s < 10
     logs = [world.hosts[name].driver for name in ("B", "B2")]
@@ -166,18 +172,18 @@ def test_a_copy_of_a_running_host_silences_the_key_not_the_network() -> None:
 # A simulated host that crashes during startup can be restarted immediately.
 
 
-def test_a_crash_during_a_start_does_not_swallow_the_next_start() -> None:
+def test_host_can_restart_after_crashing_during_startup() -> None:
     def prepare(world: World) -> None:
         host = world.hosts["A"]
 
         def begin() -> None:
             host.crash(False, "killed")
             host._state.states.clear()  # This forces a slow replay.
-            world._revive(host)
+            world._restart_host(host)
 
         def interrupt() -> None:
             host.crash(True, "power cut while it starts")
-            world._revive(host)
+            world._restart_host(host)
 
         world.loop.call_at(4.0, begin)
         world.loop.call_at(4.001, interrupt)

@@ -8,11 +8,11 @@ from weakref import ref
 import pytest
 
 from chandlery.node.simulation.plan import (
-    NEAR_FROM_SEED,
-    Kind,
+    LAN_FROM_SEED,
+    FaultKind,
     Plan,
     base_plan,
-    plan_of,
+    plan_from_seed,
 )
 from chandlery.node.simulation.run import Outcome, simulate, simulate_with
 
@@ -39,44 +39,46 @@ def complaint(outcome: Outcome) -> str:
 
 
 @pytest.mark.parametrize("chunk", range(QUICK_CHUNKS))
-def test_seeds_are_clean(chunk: int) -> None:
+def test_random_simulations_pass_all_checks(chunk: int) -> None:
     assert_clean(chunk)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("chunk", range(QUICK_CHUNKS, CHUNKS))
-def test_more_seeds_are_clean(chunk: int) -> None:
+def test_additional_random_simulations_pass_all_checks(chunk: int) -> None:
     assert_clean(chunk)
 
 
 def assert_clean(chunk: int) -> None:
     for seed in range(1 + chunk * CHUNK, 1 + (chunk + 1) * CHUNK):
-        assert not complaint(simulate(plan_of(seed)))
+        assert not complaint(simulate(plan_from_seed(seed)))
 
 
 @pytest.mark.parametrize("seed", NOTICING)
-def test_seeds_that_notice_rare_errors_are_clean(seed: int) -> None:
-    assert not complaint(simulate(plan_of(seed)))
+def test_seeds_known_to_expose_rare_bugs_pass_all_checks(seed: int) -> None:
+    assert not complaint(simulate(plan_from_seed(seed)))
 
 
 @pytest.mark.slow
-def test_seeds_on_a_local_network_are_clean() -> None:
-    plans = map(plan_of, count(NEAR_FROM_SEED))
-    near = (plan for plan in plans if any(f.kind is Kind.NEAR for f in plan.faults))
+def test_low_latency_network_simulations_pass_all_checks() -> None:
+    plans = map(plan_from_seed, count(LAN_FROM_SEED))
+    near = (
+        plan for plan in plans if any(f.kind is FaultKind.NEAR for f in plan.faults)
+    )
     for plan in islice(near, CHUNK):
         assert not complaint(simulate(plan))
 
 
 @pytest.mark.parametrize("size", [1, 4, 5, 6, 7, 10])
-def test_every_size_of_network_makes_blocks(size: int) -> None:
-    outcome = simulate(plan_of(50_000, size))
+def test_networks_of_every_size_produce_blocks(size: int) -> None:
+    outcome = simulate(plan_from_seed(50_000, size))
     assert not complaint(outcome)
     assert outcome.plan.size == size
     assert outcome.height > 0
     assert outcome.acknowledged > 0
 
 
-def test_a_world_is_freed_as_soon_as_it_is_over() -> None:
+def test_finished_simulation_is_freed_without_garbage_collection() -> None:
     """One process runs thousands of seeds, so it cannot rely on the
     garbage collector.
     """
@@ -84,7 +86,7 @@ def test_a_world_is_freed_as_soon_as_it_is_over() -> None:
     before = gc.get_threshold()
     gc.set_threshold(10_000_000)
     try:
-        simulate_with(plan_of(1), lambda world: worlds.append(ref(world)))
+        simulate_with(plan_from_seed(1), lambda world: worlds.append(ref(world)))
         assert worlds[0]() is None
     finally:
         gc.set_threshold(*before)
@@ -93,17 +95,17 @@ def test_a_world_is_freed_as_soon_as_it_is_over() -> None:
 @pytest.mark.long
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize("chunk", range(LONG_CHUNKS))
-def test_many_more_seeds_are_clean(chunk: int) -> None:
+def test_long_run_of_random_simulations_passes_all_checks(chunk: int) -> None:
     first = LONG_FROM + chunk * LONG_CHUNK
     for seed in range(first, first + LONG_CHUNK):
-        assert not complaint(simulate(plan_of(seed, 4 if seed % 2 else 7)))
+        assert not complaint(simulate(plan_from_seed(seed, 4 if seed % 2 else 7)))
 
 
 def kept_seeds() -> list[tuple[Plan, tuple[int, ...] | None]]:
     """Return the plan and fault positions of each seed that once failed."""
     found: list[tuple[Plan, tuple[int, ...] | None]] = []
     for line in FAILED_ONCE.read_text().splitlines():
-        draw = base_plan if line.startswith("base") else plan_of
+        draw = base_plan if line.startswith("base") else plan_from_seed
         words = line.removeprefix("base").split("#")[0].split()
         if words:
             kept = tuple(map(int, words[1].split(","))) if len(words) > 1 else None
@@ -113,6 +115,6 @@ def kept_seeds() -> list[tuple[Plan, tuple[int, ...] | None]]:
 
 
 @pytest.mark.slow
-def test_seeds_that_failed_once_stay_clean() -> None:
+def test_previously_failing_seeds_pass_all_checks() -> None:
     for plan, kept in kept_seeds():
         assert not complaint(simulate(plan if kept is None else plan.with_faults(kept)))

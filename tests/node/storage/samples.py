@@ -7,7 +7,7 @@ from dataclasses import replace
 from chandlery.node.chain.block import (
     Block,
     Header,
-    prev_randao_of,
+    derive_prev_randao,
 )
 from chandlery.node.chain.validators import MessageCode, ValidatorSet
 from chandlery.node.consensus.messages import Prepare, PreparedCertificate, Signed
@@ -22,11 +22,13 @@ from chandlery.node.primitives.types import (
     Hash32,
     Signature,
 )
-from chandlery.node.storage.safety_log import Binding
+from chandlery.node.storage.safety_log import SafetyLogBinding
 
 GENESIS_HASH = keccak256(b"genesis")
-VALIDATORS = ValidatorSet.of([Address(bytes([n]) * 20) for n in (1, 2, 3, 4)])
-BINDING = Binding(b"identity-16bytes", VALIDATORS.addresses[0], GENESIS_HASH)
+VALIDATORS = ValidatorSet.from_addresses(
+    [Address(bytes([n]) * 20) for n in (1, 2, 3, 4)]
+)
+BINDING = SafetyLogBinding(b"identity-16bytes", VALIDATORS.addresses[0], GENESIS_HASH)
 
 GENESIS = Header(
     parent_hash=ZERO_HASH,
@@ -52,7 +54,7 @@ def child_of(parent: Header, **changes: object) -> Header:
         "parent_hash": parent.digest,
         "number": number,
         "coinbase": VALIDATORS.addresses[number % 4],
-        "prev_randao": prev_randao_of(parent.digest, number),
+        "prev_randao": derive_prev_randao(parent.digest, number),
         **changes,
     }
     return replace(parent, **fields)  # type: ignore[arg-type]

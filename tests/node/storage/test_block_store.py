@@ -23,12 +23,12 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Hash32, Signature
 from chandlery.node.storage.block_store import (
     BLOCKS_FILE,
-    LOOKUPS_FILE,
     MAX_STAGED_BLOCKS,
+    TRANSACTION_INDEX_FILE,
     SqliteBlockStore,
-    pack,
-    unpack,
-    unpack_header,
+    compress_block,
+    decompress_block,
+    decompress_header,
 )
 from chandlery.node.storage.memory import MemoryBlockStore
 from tests.node.storage.samples import (
@@ -61,12 +61,12 @@ def store(request: pytest.FixtureRequest, folder: Path) -> Iterator[BlockStore]:
 
 def test_an_empty_store_has_no_head(store: BlockStore) -> None:
     assert store.head() is None
-    assert store.at(1) is None
+    assert store.block_at(1) is None
     assert store.identity == IDENTITY
     assert store.indexed_height() == 0
 
 
-def test_a_block_is_found_at_once_while_others_search(store: BlockStore) -> None:
+def test_appended_block_is_visible_during_concurrent_reads(store: BlockStore) -> None:
     """In SQLite, all statements on a connection see the snapshot of the oldest active
     one.
     """
@@ -102,7 +102,7 @@ def test_appended_blocks_are_found_by_height_and_hash(store: BlockStore) -> None
     assert head.height == 3
     for final in made:
         height, digest = final.header.number, final.header.digest
-        found = store.at(height)
+        found = store.block_at(height)
         assert found is not None
         assert (found.block, found.certificate) == (final.encoded, final.certificate)
         assert store.height_of(digest) == height
@@ -122,7 +122,9 @@ def test_a_block_that_does_not_follow_the_head_is_refused(store: BlockStore) -> 
             store.append(wrong)
 
 
-def test_ranges_stop_at_the_byte_limit_but_give_one_block(store: BlockStore) -> None:
+def test_block_range_respects_byte_limit_but_returns_at_least_one(
+    store: BlockStore,
+) -> None:
     made = finals(4)
     for final in made:
         store.append(final)
@@ -134,7 +136,7 @@ def test_ranges_stop_at_the_byte_limit_but_give_one_block(store: BlockStore) -> 
     assert store.blocks(5, 10, 1_000_000) == []
 
 
-def test_as_many_blocks_as_may_wait_are_indexed_at_once(store: BlockStore) -> None:
+def test_flush_indexes_the_maximum_number_of_staged_blocks(store: BlockStore) -> None:
     made, parent = [], GENESIS
     for height in range(1, MAX_STAGED_BLOCKS + 1):
         raws = tuple(b"\x02%d/%d" % (height, at) for at in range(height * 7 % 131))
@@ -143,10 +145,10 @@ def test_as_many_blocks_as_may_wait_are_indexed_at_once(store: BlockStore) -> No
         store.append(made[-1])
         store.stage(made[-1])
     store.flush()
-    assert store.staged_blocks() == 0
+    assert store.staged_block_count() == 0
     for final in made:
         places = [(final.header.number, at) for at in range(len(final.hashes))]
-        assert list(map(store.location, final.hashes)) == places
+        assert list(map(store.transaction_location, final.hashes)) == places
 
 
 def test_staged_transactions_are_found_before_and_after_the_flush(
@@ -156,33 +158,33 @@ def test_staged_transactions_are_found_before_and_after_the_flush(
     for final in made:
         store.append(final)
         store.stage(final)
-        assert store.location(final.hashes[4]) == (final.header.number, 4)
+        assert store.transaction_location(final.hashes[4]) == (final.header.number, 4)
     store.flush()
     store.flush()
     assert store.indexed_height() == 3
     for final in made:
         for position, transaction_hash in enumerate(final.hashes):
-            found = store.location(transaction_hash)
+            found = store.transaction_location(transaction_hash)
             assert found == (final.header.number, position)
-    assert store.location(keccak256(b"none")) is None
+    assert store.transaction_location(keccak256(b"none")) is None
     wanted = [(f.header.number, f.header.logs_bloom) for f in made]
     assert store.blooms(0, 10) == wanted
     assert store.blooms(2, 2) == wanted[1:2]
 
 
-def test_validator_sets_are_found_by_the_hash_headers_hold(store: BlockStore) -> None:
-    assert store.validators_of(VALIDATORS.digest) is None
+def test_validator_set_is_looked_up_by_its_digest(store: BlockStore) -> None:
+    assert store.validators_by_hash(VALIDATORS.digest) is None
     store.append(finals(1)[0])
-    assert store.validators_of(VALIDATORS.digest) == VALIDATORS
+    assert store.validators_by_hash(VALIDATORS.digest) == VALIDATORS
 
 
-def test_who_was_a_validator_once_is_remembered(tmp_path: Path) -> None:
+def test_store_remembers_former_validators_across_reopen(tmp_path: Path) -> None:
     SqliteBlockStore.create(tmp_path, GENESIS_HASH, bytes(16))
     store = SqliteBlockStore.open(tmp_path, GENESIS_HASH)
     first, second = finals(2)
     store.append(first)
     left, *others = VALIDATORS.addresses
-    store.append(replace(second, validators=ValidatorSet.of(others)))
+    store.append(replace(second, validators=ValidatorSet.from_addresses(others)))
     assert left in store.signers
     store.close()
     again = SqliteBlockStore.open(tmp_path, GENESIS_HASH)
@@ -190,7 +192,7 @@ def test_who_was_a_validator_once_is_remembered(tmp_path: Path) -> None:
     again.close()
 
 
-def test_bodies_of_final_heights_are_dropped(store: BlockStore) -> None:
+def test_prepared_body_is_deleted_once_its_height_is_final(store: BlockStore) -> None:
     first, second = finals(2)
     store.put_body(1, first.header.digest, first.encoded)
     store.put_body(1, first.header.digest, first.encoded)
@@ -201,8 +203,10 @@ def test_bodies_of_final_heights_are_dropped(store: BlockStore) -> None:
     assert store.body(second.header.digest) == second.encoded
 
 
-def test_each_block_leaves_its_validators_and_no_body_in_the_file(folder: Path) -> None:
-    fewer = ValidatorSet.of(VALIDATORS.addresses[1:])
+def test_reopened_store_has_validator_sets_and_only_unfinalized_bodies(
+    folder: Path,
+) -> None:
+    fewer = ValidatorSet.from_addresses(VALIDATORS.addresses[1:])
     *usual, third, fourth, prepared = made = finals(5)
     with closing(SqliteBlockStore.open(folder, GENESIS_HASH)) as store:
         for final in made:
@@ -210,7 +214,7 @@ def test_each_block_leaves_its_validators_and_no_body_in_the_file(folder: Path) 
         for final in (*usual, *(replace(f, validators=fewer) for f in (third, fourth))):
             store.append(final)
     with closing(SqliteBlockStore.open(folder, GENESIS_HASH)) as store:
-        assert store.validators_of(fewer.digest) == fewer
+        assert store.validators_by_hash(fewer.digest) == fewer
         bodies = [store.body(final.header.digest) for final in made]
         assert bodies == [None] * 4 + [prepared.encoded]
 
@@ -221,7 +225,7 @@ def test_the_index_has_a_row_for_each_transaction(folder: Path, count: int) -> N
     with closing(SqliteBlockStore.open(folder, GENESIS_HASH)) as store:
         store.stage(replace(finals(1)[0], hashes=hashes))
         store.flush()
-    with closing(sqlite3.connect(folder / LOOKUPS_FILE)) as index:
+    with closing(sqlite3.connect(folder / TRANSACTION_INDEX_FILE)) as index:
         rows = index.execute("SELECT * FROM transactions ORDER BY hash").fetchall()
     assert rows == [(digest, 1, at) for at, digest in enumerate(hashes)]
 
@@ -238,13 +242,13 @@ def evidence_of(height: int) -> Evidence:
     return Evidence(signed[0], signed[1])
 
 
-def test_evidence_is_kept_once_and_in_order(store: BlockStore) -> None:
+def test_evidence_is_deduplicated_and_stored_in_order(store: BlockStore) -> None:
     for height in (7, 8, 7):
         store.put_evidence(evidence_of(height))
     assert list(store.evidence()) == [evidence_of(7), evidence_of(8)]
 
 
-def test_everything_is_there_after_opening_again(folder: Path) -> None:
+def test_store_contents_survive_reopening(folder: Path) -> None:
     made = finals(2)
     with closing(SqliteBlockStore.open(folder, GENESIS_HASH)) as store:
         for final in made:
@@ -257,19 +261,21 @@ def test_everything_is_there_after_opening_again(folder: Path) -> None:
         head = store.head()
         assert head is not None
         assert head.digest == made[1].header.digest
-        assert store.location(made[0].hashes[1]) == (1, 1)
+        assert store.transaction_location(made[0].hashes[1]) == (1, 1)
         assert store.body(Hash32(bytes(32))) == b"body"
         assert list(store.evidence()) == [evidence_of(1)]
 
 
 @pytest.mark.parametrize("damage", ["lost", "damaged", "of another version"])
-def test_lost_or_damaged_lookups_are_made_anew(folder: Path, damage: str) -> None:
+def test_lost_or_damaged_transaction_index_can_be_rebuilt(
+    folder: Path, damage: str
+) -> None:
     final = finals(1)[0]
     with closing(SqliteBlockStore.open(folder, GENESIS_HASH)) as store:
         store.append(final)
         store.stage(final)
         store.flush()
-    index = folder / LOOKUPS_FILE
+    index = folder / TRANSACTION_INDEX_FILE
     if damage == "lost":
         index.unlink()
     elif damage == "damaged":
@@ -281,7 +287,7 @@ def test_lost_or_damaged_lookups_are_made_anew(folder: Path, damage: str) -> Non
         assert store.indexed_height() == 0
         store.stage(final)
         store.flush()
-        assert store.location(final.hashes[1]) == (1, 1)
+        assert store.transaction_location(final.hashes[1]) == (1, 1)
 
 
 def test_a_store_of_another_network_is_refused(folder: Path) -> None:
@@ -295,18 +301,18 @@ def test_a_missing_store_is_not_created(tmp_path: Path) -> None:
     assert not (tmp_path / BLOCKS_FILE).exists()
 
 
-def test_create_replaces_nothing(folder: Path) -> None:
+def test_create_does_not_overwrite_an_existing_store(folder: Path) -> None:
     with pytest.raises(StorageFailed, match="not overwritten"):
         SqliteBlockStore.create(folder, GENESIS_HASH, IDENTITY)
 
 
-def test_a_damaged_store_is_refused_with_what_to_do(folder: Path) -> None:
+def test_damaged_store_error_suggests_joining_again(folder: Path) -> None:
     (folder / BLOCKS_FILE).write_bytes(b"not a database" * 500)
     with pytest.raises(StorageFailed, match="join again"):
         SqliteBlockStore.open(folder, GENESIS_HASH)
 
 
-def test_a_refused_store_is_not_held_open(folder: Path) -> None:
+def test_failed_open_leaves_no_file_handle_open(folder: Path) -> None:
     (folder / BLOCKS_FILE).write_bytes(b"not a database" * 500)
     with pytest.raises(StorageFailed) as caught:
         SqliteBlockStore.open(folder, GENESIS_HASH)
@@ -314,7 +320,7 @@ def test_a_refused_store_is_not_held_open(folder: Path) -> None:
     assert str(folder / BLOCKS_FILE) not in opened, caught
 
 
-def test_a_write_ahead_log_torn_at_the_end_loses_only_what_was_not_promised(
+def test_torn_write_ahead_log_loses_only_the_unacknowledged_block(
     folder: Path, tmp_path: Path
 ) -> None:
     made = finals(2)
@@ -337,7 +343,7 @@ def test_a_write_ahead_log_torn_at_the_end_loses_only_what_was_not_promised(
     store.close()
 
 
-def test_a_full_disk_rolls_back_and_can_be_tried_again(folder: Path) -> None:
+def test_append_on_full_disk_rolls_back_and_can_be_retried(folder: Path) -> None:
     first, second = finals(2)
     large = replace(second, encoded=bytes(range(256)) * 4_000)
     with closing(SqliteBlockStore.open(folder, GENESIS_HASH)) as store:
@@ -373,24 +379,30 @@ def empty_final(parent: Header) -> FinalBlock:
     )
 
 
-def test_blocks_come_back_byte_for_byte() -> None:
+def test_block_compression_round_trips() -> None:
     first, *others = finals(4)
     known = first.header.encoded
     for final in (first, *others):
-        header, block = pack(final.header.encoded, final.encoded, known)
+        header, block = compress_block(final.header.encoded, final.encoded, known)
         assert len(header) < 200
-        assert unpack_header(header, known) == final.header.encoded
-        assert unpack(header, block, known) == (final.header.encoded, final.encoded)
+        assert decompress_header(header, known) == final.header.encoded
+        assert decompress_block(header, block, known) == (
+            final.header.encoded,
+            final.encoded,
+        )
 
 
-def test_what_is_no_block_of_that_header_is_kept_as_it_is() -> None:
+def test_block_compression_round_trips_malformed_input() -> None:
     first, second = finals(2)
     known, header = first.header.encoded, second.header.encoded
     for block in (b"", b"\xc0", header, b"\0" + second.encoded, second.encoded + b"\0"):
-        assert unpack(*pack(header, block, known), known) == (header, block)
+        assert decompress_block(*compress_block(header, block, known), known) == (
+            header,
+            block,
+        )
 
 
-def test_a_year_of_an_idle_chain_takes_little(tmp_path: Path) -> None:
+def test_empty_blocks_stay_within_disk_size_budget(tmp_path: Path) -> None:
     """At one block per five seconds, a year is six million blocks, or about 3 GB."""
     SqliteBlockStore.create(tmp_path, GENESIS_HASH, bytes(16))
     count, parent = 400, GENESIS
@@ -407,7 +419,7 @@ def test_a_year_of_an_idle_chain_takes_little(tmp_path: Path) -> None:
         store.flush()
         grown = used_bytes(tmp_path) - before
         assert grown / (count // 2) < BYTES_PER_EMPTY_BLOCK
-        found = store.at(count)
+        found = store.block_at(count)
         assert found is not None
         assert Block.decode(found.block).header == parent
         assert store.receipts(count) == ()
@@ -437,7 +449,7 @@ def write_as_layout_1(folder: Path, written: list[FinalBlock]) -> None:
             )
 
 
-def test_a_store_of_the_first_release_opens_whole_and_goes_on(tmp_path: Path) -> None:
+def test_first_release_store_is_readable_and_accepts_new_blocks(tmp_path: Path) -> None:
     SqliteBlockStore.create(tmp_path, GENESIS_HASH, bytes(16))
     made = finals(5)
     write_as_layout_1(tmp_path, made[:3])
@@ -446,7 +458,7 @@ def test_a_store_of_the_first_release_opens_whole_and_goes_on(tmp_path: Path) ->
             store.append(final)
     with closing(SqliteBlockStore.open(tmp_path, GENESIS_HASH)) as store:
         for height, final in enumerate(made, start=1):
-            found = store.at(height)
+            found = store.block_at(height)
             assert found is not None
             assert found.block == final.encoded
             assert store.header_at(height) == final.header
@@ -456,7 +468,7 @@ def test_a_store_of_the_first_release_opens_whole_and_goes_on(tmp_path: Path) ->
         ]
 
 
-def test_a_row_changed_on_the_disk_is_named_as_damage(tmp_path: Path) -> None:
+def test_corrupted_row_is_reported_as_damaged(tmp_path: Path) -> None:
     SqliteBlockStore.create(tmp_path, GENESIS_HASH, bytes(16))
     with closing(SqliteBlockStore.open(tmp_path, GENESIS_HASH)) as store:
         for final in finals(3):
@@ -464,6 +476,6 @@ def test_a_row_changed_on_the_disk_is_named_as_damage(tmp_path: Path) -> None:
         with closing(sqlite3.connect(tmp_path / BLOCKS_FILE)) as other, other:
             other.execute("UPDATE blocks SET header = x'01ffff' WHERE height = 2")
         with pytest.raises(StorageFailed, match="damaged"):
-            store.at(2)
+            store.block_at(2)
         with pytest.raises(StorageFailed, match="damaged"):
             store.header_at(2)

@@ -19,17 +19,17 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_HASH
 from chandlery.node.storage.block_store import BLOCKS_FILE
 from chandlery.node.storage.directory import (
-    HALTED,
+    HALTED_FILE,
     VERSION,
     DirectoryInUse,
-    FilesOfAnother,
     Halted,
     StateDirectory,
+    WrongFileOwner,
     check_access,
     check_not_halted,
-    give_to_owner,
-    halt,
-    is_returning,
+    chown_to_directory_owner,
+    has_lost_log_marker,
+    write_halt_marker,
 )
 from tests.node.storage.samples import GENESIS_HASH, VALIDATORS, finals, record
 
@@ -42,7 +42,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_new_directory_may_sign(path: Path) -> None:
+def test_new_directory_has_a_safety_log_that_allows_signing(path: Path) -> None:
     with closing(StateDirectory.open(path)) as directory:
         store, safety = directory.open_stores(GENESIS_HASH, OWNER)
         assert safety.load().can_sign
@@ -52,12 +52,12 @@ def test_a_new_directory_may_sign(path: Path) -> None:
         safety.close()
 
 
-def test_create_replaces_nothing(path: Path) -> None:
+def test_create_does_not_overwrite_an_existing_directory(path: Path) -> None:
     with pytest.raises(StorageFailed, match="already"):
         StateDirectory.create(path, GENESIS_HASH, OWNER)
 
 
-def test_a_safety_log_of_another_directory_is_foreign(
+def test_safety_log_from_another_directory_disables_signing(
     path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     other = tmp_path_factory.mktemp("other")
@@ -70,12 +70,12 @@ def test_a_safety_log_of_another_directory_is_foreign(
         safety.close()
 
 
-def test_a_folder_that_is_no_node_is_refused(tmp_path: Path) -> None:
+def test_opening_an_uninitialized_directory_suggests_init(tmp_path: Path) -> None:
     with pytest.raises(StorageFailed, match="chandlery init"):
         StateDirectory.open(tmp_path)
 
 
-def test_another_network_is_refused(path: Path) -> None:
+def test_directory_of_another_network_is_rejected(path: Path) -> None:
     with (
         closing(StateDirectory.open(path)) as directory,
         pytest.raises(StorageFailed, match="another network"),
@@ -90,7 +90,7 @@ def hold(path: Path, link: Connection) -> None:
 
 
 @pytest.mark.slow
-def test_a_second_process_gets_a_clear_error(path: Path) -> None:
+def test_directory_locked_by_another_process_is_rejected(path: Path) -> None:
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe()
     process = context.Process(target=hold, args=(path, theirs))
@@ -105,7 +105,7 @@ def test_a_second_process_gets_a_clear_error(path: Path) -> None:
     StateDirectory.open(path).close()
 
 
-def test_a_newer_layout_is_refused(path: Path) -> None:
+def test_newer_directory_layout_version_is_rejected(path: Path) -> None:
     (path / "VERSION").write_text(f"{VERSION + 1}\n")
     with pytest.raises(StorageFailed, match="upgrade"):
         StateDirectory.open(path)
@@ -122,7 +122,7 @@ def test_an_older_layout_is_migrated_step_by_step(path: Path) -> None:
     assert steps == [1, 2]
 
 
-def test_a_layout_without_a_migration_is_refused(path: Path) -> None:
+def test_layout_version_without_a_migration_is_rejected(path: Path) -> None:
     with pytest.raises(StorageFailed, match="too old"):
         StateDirectory.open(path, VERSION + 2, {VERSION + 1: lambda _: None})
     (path / "VERSION").write_text("one\n")
@@ -131,7 +131,7 @@ def test_a_layout_without_a_migration_is_refused(path: Path) -> None:
 
 
 @pytest.mark.parametrize(("above", "signs_above"), [(None, 4), (1, 3), (3, 3), (9, 9)])
-def test_a_recovered_log_forbids_all_that_the_lost_one_may_have_held(
+def test_recovered_safety_log_bans_heights_that_may_have_been_signed(
     path: Path, above: int | None, signs_above: int
 ) -> None:
     """With three blocks stored, the node may have signed for block 4, so that is
@@ -151,7 +151,7 @@ def test_a_recovered_log_forbids_all_that_the_lost_one_may_have_held(
         safety.close()
 
 
-def test_a_log_that_is_gone_is_made_anew_by_recover_alone(path: Path) -> None:
+def test_recover_recreates_a_missing_safety_log(path: Path) -> None:
     (path / "safety.log").unlink()
     with closing(StateDirectory.open(path)) as directory:
         assert directory.recover(GENESIS_HASH, OWNER, None, "now") == (1, None)
@@ -171,20 +171,20 @@ def opened(path: Path) -> SafetyState:
     return found
 
 
-def test_a_validator_without_its_log_follows_until_it_is_made_anew(
+def test_returning_validator_cannot_sign_until_log_is_recovered(
     tmp_path: Path,
 ) -> None:
     StateDirectory.create(tmp_path, GENESIS_HASH, OWNER, is_returning=True)
-    assert is_returning(tmp_path)
+    assert has_lost_log_marker(tmp_path)
     assert not opened(tmp_path).can_sign
     with closing(StateDirectory.open(tmp_path)) as directory:
         directory.recover(GENESIS_HASH, OWNER, 7, "now")
-    assert not is_returning(tmp_path)
+    assert not has_lost_log_marker(tmp_path)
     assert opened(tmp_path) == SafetyState((), 7, can_sign=True)
 
 
 @pytest.mark.parametrize("damage", ["missing", "empty", "cut", "torn"])
-def test_blocks_begin_again_under_the_same_safety_log(path: Path, damage: str) -> None:
+def test_resetting_block_store_keeps_the_safety_log(path: Path, damage: str) -> None:
     blocks = path / "blocks" / BLOCKS_FILE
     with closing(StateDirectory.open(path)) as directory:
         store, safety = directory.open_stores(GENESIS_HASH, OWNER)
@@ -202,40 +202,40 @@ def test_blocks_begin_again_under_the_same_safety_log(path: Path, damage: str) -
     with pytest.raises(StorageFailed, match=r"chandlery recover .* --blocks"):
         opened(path)
     with closing(StateDirectory.open(path)) as directory:
-        aside = directory.begin_again(GENESIS_HASH, OWNER)
+        aside = directory.reset_block_store(GENESIS_HASH, OWNER)
         assert aside is not None
         assert (aside / BLOCKS_FILE).exists() == (damage != "missing")
     assert opened(path).height == 4
-    assert not is_returning(path)
+    assert not has_lost_log_marker(path)
 
 
-def test_without_blocks_and_log_the_validator_is_returning(path: Path) -> None:
+def test_losing_blocks_and_safety_log_disables_signing(path: Path) -> None:
     (path / "blocks" / BLOCKS_FILE).unlink()
     (path / "safety.log").write_bytes(b"torn")
     with closing(StateDirectory.open(path)) as directory:
-        directory.begin_again(GENESIS_HASH, OWNER)
-    assert is_returning(path)
+        directory.reset_block_store(GENESIS_HASH, OWNER)
+    assert has_lost_log_marker(path)
     assert not opened(path).can_sign
     assert (path / "safety.log.damaged").read_bytes() == b"torn"
 
 
-def test_an_unused_directory_follows_another_genesis_and_a_used_one_does_not(
+def test_only_an_unused_directory_can_switch_genesis(
     path: Path,
 ) -> None:
     other = keccak256(b"other")
     with closing(StateDirectory.open(path)) as directory:
-        directory.follow_genesis(other, OWNER)
+        directory.reset_for_genesis(other, OWNER)
         store, safety = directory.open_stores(other, OWNER)
         assert safety.load() == SafetyState()
         safety.append([record(1, 0, MessageCode.PREPARE, ZERO_HASH)])
         store.close()
         safety.close()
-        directory.follow_genesis(GENESIS_HASH, OWNER)
+        directory.reset_for_genesis(GENESIS_HASH, OWNER)
         with pytest.raises(StorageFailed, match="another network"):
             directory.open_stores(GENESIS_HASH, OWNER)
 
 
-def test_a_lost_version_number_is_found_again(path: Path) -> None:
+def test_missing_or_empty_version_file_is_restored(path: Path) -> None:
     for damage in (
         lambda: (path / "VERSION").write_text(""),
         (path / "VERSION").unlink,
@@ -248,15 +248,17 @@ def test_a_lost_version_number_is_found_again(path: Path) -> None:
 # A node that halted for safety stays down until an operator intervenes.
 
 
-def test_the_reason_is_told_until_the_mark_is_removed(tmp_path: Path) -> None:
+def test_halt_marker_blocks_startup_with_its_reason_until_removed(
+    tmp_path: Path,
+) -> None:
     check_not_halted(tmp_path)
-    halt(tmp_path, "a quorum committed block 7, invalid here")
+    write_halt_marker(tmp_path, "a quorum committed block 7, invalid here")
     with pytest.raises(
         Halted, match=r"block 7, invalid here.*remove .*HALTED"
     ) as caught:
         check_not_halted(tmp_path)
     assert caught.value.exit_code == 3
-    (tmp_path / HALTED).unlink()
+    (tmp_path / HALTED_FILE).unlink()
     check_not_halted(tmp_path)
 
 
@@ -291,43 +293,43 @@ def node(tmp_path: Path) -> Path:
 
 
 @as_root
-def test_root_gives_what_it_made_to_the_owner_of_the_folder(node: Path) -> None:
-    give_to_owner(node)
+def test_files_created_by_root_are_chowned_to_directory_owner(node: Path) -> None:
+    chown_to_directory_owner(node)
     assert {path.stat().st_uid for path in node.rglob("*")} == {USER}
     with as_user():
         check_access(node)
 
 
 @as_root
-def test_what_the_user_may_not_write_is_named_with_the_command(node: Path) -> None:
-    with as_user(), pytest.raises(FilesOfAnother, match=rf"sudo chown -R {USER}:"):
+def test_access_error_suggests_chown_command(node: Path) -> None:
+    with as_user(), pytest.raises(WrongFileOwner, match=rf"sudo chown -R {USER}:"):
         check_access(node)
 
 
 @as_root
-def test_settings_of_somebody_else_need_only_be_readable(node: Path) -> None:
-    give_to_owner(node)
+def test_config_file_owned_by_another_user_need_only_be_readable(node: Path) -> None:
+    chown_to_directory_owner(node)
     os.chown(node / "node.toml", 0, 0)
     with as_user():
         check_access(node)
     (node / "node.toml").chmod(0o600)
-    with as_user(), pytest.raises(FilesOfAnother, match=r"node\.toml belongs to root"):
+    with as_user(), pytest.raises(WrongFileOwner, match=r"node\.toml belongs to root"):
         check_access(node)
 
 
 @as_root
-def test_each_file_that_a_node_needs_is_named_if_it_is_root_s(node: Path) -> None:
+def test_access_check_names_each_required_file_owned_by_root(node: Path) -> None:
     plan = NetworkPlan(1, rpc_port=0, p2p_port=0, accounts=1)
     made = create_network(node / "net", plan)[0].directory
     for name in (POOL_FILE, NODES_FILE, "LOCK", "safety.log.new", "state/any"):
         (made / name).touch()
-    give_to_owner(node)
+    chown_to_directory_owner(node)
     files = [path for path in made.rglob("*") if path.is_file()]
     assert len(files) > 12
     for file in files:
         os.chown(file, 0, 0)
         file.chmod(0o600)
-        with as_user(), pytest.raises(FilesOfAnother, match=f"{file} belongs to root"):
+        with as_user(), pytest.raises(WrongFileOwner, match=f"{file} belongs to root"):
             check_access(made)
         os.chown(file, USER, USER)
 
@@ -337,10 +339,10 @@ def test_each_file_that_a_node_needs_is_named_if_it_is_root_s(node: Path) -> Non
     "name",
     ["invited", "privkey.pem", "node.toml~", "lost+found/a", "logs/node.log.1"],
 )
-def test_root_s_files_that_a_node_can_do_without_do_not_keep_it_down(
+def test_optional_files_owned_by_root_pass_the_access_check(
     node: Path, name: str
 ) -> None:
-    give_to_owner(node)
+    chown_to_directory_owner(node)
     (node / name).parent.mkdir(mode=0o700, exist_ok=True)
     (node / name).touch(mode=0o600)
     with as_user():
@@ -349,14 +351,14 @@ def test_root_s_files_that_a_node_can_do_without_do_not_keep_it_down(
 
 
 @as_root
-def test_no_command_with_sudo_leaves_a_file_of_root_s(
+def test_commands_run_as_root_leave_no_root_owned_files(
     node: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     me, others = str(node / "me"), [f"0x{digit * 40}" for digit in "123"]
     assert main(["node", "new", me, "--address", "anna.example:30301"]) == 0
     lines = [capsys.readouterr().out.strip()]
     lines += [f"{other}@host{other[-1]}.example:30301" for other in others]
-    give_to_owner(node)
+    chown_to_directory_owner(node)
     for words in (
         ("genesis", "agree", *lines, "--time", "1800000000", "--node", me),
         ("peers", "allow", me, others[0]),

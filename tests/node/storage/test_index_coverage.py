@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from chandlery.node.chain.block import Log, Receipt, encode_receipt
-from chandlery.node.storage.block_store import LOOKUPS_FILE, SqliteBlockStore
-from chandlery.node.storage.log_index import FILE, LogIndex, entries_of
+from chandlery.node.storage.block_store import TRANSACTION_INDEX_FILE, SqliteBlockStore
+from chandlery.node.storage.log_index import FILE, LogIndex, index_entries
 from tests.node.storage.samples import BINDING, GENESIS, GENESIS_HASH, final_after
 
 OURS, THEIRS = b"\x01" * 20, b"\x02" * 20
@@ -32,11 +32,11 @@ def write_chain(folder: Path, emitter: bytes, count: int, oldest: int = 1) -> No
             store.stage(final)
         store.flush()
         with closing(LogIndex(folder, store)) as index:
-            index.extend()
+            index.index_next_batch()
             store.set_oldest(oldest)
             for final in finals[: oldest - 1]:
                 store.unindex(final.hashes)
-                index.remove(entries_of(final.header.number, receipts))
+                index.remove(index_entries(final.header.number, receipts))
 
 
 def assert_indexes_resume_at(folder: Path, height: int) -> None:
@@ -45,8 +45,8 @@ def assert_indexes_resume_at(folder: Path, height: int) -> None:
         closing(LogIndex(folder, store)) as index,
     ):
         assert (store.indexed_height(), index.height) == (height, height)
-        assert store.location(THEIRS + (1).to_bytes(12)) is None
-        index.extend()
+        assert store.transaction_location(THEIRS + (1).to_bytes(12)) is None
+        index.index_next_batch()
         assert list(index.heights([OURS], [], 0, 20)) == list(range(1, 11))
 
 
@@ -66,7 +66,7 @@ def test_a_copied_index_is_kept_only_if_it_matches_the_blocks(
 ) -> None:
     write_chain(tmp_path / "node", OURS, 10)
     write_chain(tmp_path / "other", emitter, count, oldest)
-    for name in (LOOKUPS_FILE, FILE):
+    for name in (TRANSACTION_INDEX_FILE, FILE):
         shutil.copy(tmp_path / "other" / name, tmp_path / "node")
     assert_indexes_resume_at(tmp_path / "node", resumes_at)
 
@@ -75,7 +75,7 @@ def test_indexes_of_earlier_releases_have_no_hash_and_are_rebuilt(
     tmp_path: Path,
 ) -> None:
     write_chain(tmp_path, OURS, 10)
-    for name, version in ((LOOKUPS_FILE, 1), (FILE, 0)):
+    for name, version in ((TRANSACTION_INDEX_FILE, 1), (FILE, 0)):
         with closing(sqlite3.connect(tmp_path / name)) as index:
             index.executescript(f"DROP TABLE coverage; PRAGMA user_version = {version}")
     assert_indexes_resume_at(tmp_path, 0)

@@ -27,14 +27,14 @@ def vectors() -> list[Any]:
 
 @pytest.mark.parametrize("case", vectors())
 @pytest.mark.slow
-def test_keystores_of_other_tools_open(case: dict[str, str]) -> None:
+def test_keystores_from_other_tools_can_be_decrypted(case: dict[str, str]) -> None:
     keystore: Any = case["json"]
     assert decrypt(keystore, case["password"]).hex() == case["priv"]
     with pytest.raises(KeystoreError, match="password is wrong"):
         decrypt(keystore, case["password"] + "x")
 
 
-def test_what_is_encrypted_is_decrypted() -> None:
+def test_keystore_encryption_round_trips() -> None:
     key = PrivateKey.generate()
     keystore = encrypt(key.secret, key.address, "pass", LOW_COST)
     assert decrypt(json.loads(json.dumps(keystore)), "pass") == key.secret
@@ -52,7 +52,7 @@ def test_what_is_encrypted_is_decrypted() -> None:
         (("crypto",), {}, "a v3 keystore needs"),
     ],
 )
-def test_a_wrong_keystore_is_refused_with_its_fault(
+def test_invalid_keystore_is_rejected_with_a_reason(
     path: tuple[str, ...], value: Any, message: str
 ) -> None:
     key = PrivateKey.generate()
@@ -93,7 +93,7 @@ def test_the_password_may_come_from_the_environment(
         load_node_key(tmp_path)
 
 
-def test_a_node_opens_while_the_environment_has_the_password_of_another_key(
+def test_password_file_is_used_despite_wrong_environment_password(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     key = create_node_key(tmp_path, LOW_COST)
@@ -101,11 +101,11 @@ def test_a_node_opens_while_the_environment_has_the_password_of_another_key(
     assert load_node_key(tmp_path).address == key.address
 
 
-def test_a_missing_key_says_what_to_do(tmp_path: Path) -> None:
+def test_missing_key_error_suggests_init(tmp_path: Path) -> None:
     with pytest.raises(KeyFileError, match="chandlery init"):
         load_node_key(tmp_path)
 
 
-def test_a_secret_is_not_shown() -> None:
+def test_private_key_repr_hides_the_secret() -> None:
     key = PrivateKey.generate()
     assert key.secret.hex() not in repr(key)

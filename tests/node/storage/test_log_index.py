@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from chandlery.node.chain.block import Log, Receipt, decode_receipt, encode_receipt
-from chandlery.node.rpc.criteria import Criteria
+from chandlery.node.rpc.criteria import LogCriteria
 from chandlery.node.storage import log_index
-from chandlery.node.storage.block_store import Reader, SqliteBlockStore
+from chandlery.node.storage.block_store import SqliteBlockStore, SqliteReader
 from chandlery.node.storage.log_index import FILE, LogIndex
 from tests.node.storage.samples import BINDING, GENESIS, GENESIS_HASH, final_after
 
@@ -52,7 +52,7 @@ def store(tmp_path: Path) -> Iterator[SqliteBlockStore]:
 
 def built(folder: Path, store: SqliteBlockStore) -> closing[LogIndex]:
     index = LogIndex(folder, store)
-    while index.extend():
+    while index.index_next_batch():
         pass
     return closing(index)
 
@@ -62,7 +62,7 @@ def order(index: LogIndex, number: int) -> list[int]:
 
 
 def test_no_block_with_a_matching_log_is_missed(tmp_path, store, monkeypatch):
-    monkeypatch.setattr(log_index, "PAGE", 5)
+    monkeypatch.setattr(log_index, "PAGE_SIZE", 5)
     logs = {
         height: [
             log for raw in store.receipts(height) for log in decode_receipt(raw).logs
@@ -78,7 +78,7 @@ def test_no_block_with_a_matching_log_is_missed(tmp_path, store, monkeypatch):
                 for _ in range(chance.randrange(4))
             )
             first, last = sorted(chance.sample(range(1, BLOCKS + 1), 2))
-            is_match = Criteria(addresses, topics).is_match
+            is_match = LogCriteria(addresses, topics).is_match
             wanted = {
                 at for at in range(first, last + 1) if any(map(is_match, logs[at]))
             }
@@ -87,25 +87,25 @@ def test_no_block_with_a_matching_log_is_missed(tmp_path, store, monkeypatch):
             assert wanted <= set(found) <= set(range(first, last + 1))
 
 
-def test_a_rare_topic_is_found_without_reading_the_frequent_ones(
-    tmp_path, store, monkeypatch
-):
-    monkeypatch.setattr(log_index, "PAGE", 5)
+def test_rare_topic_query_reads_few_index_rows(tmp_path, store, monkeypatch):
+    monkeypatch.setattr(log_index, "PAGE_SIZE", 5)
     with built(tmp_path, store) as index:
-        rows, read = Reader.rows, []
+        rows, read = SqliteReader.rows, []
         monkeypatch.setattr(
-            Reader, "rows", lambda *given: read.extend(found := rows(*given)) or found
+            SqliteReader,
+            "rows",
+            lambda *given: read.extend(found := rows(*given)) or found,
         )
         assert order(index, 200) == [200]
         assert len(read) < 20
 
 
-def test_an_interrupted_build_is_complete_in_answers_and_resumes(
+def test_partly_built_index_answers_completely_and_resumes(
     tmp_path, store, monkeypatch
 ):
     monkeypatch.setattr(log_index, "STEP_BLOCKS", 100)
     with closing(LogIndex(tmp_path, store)) as index:
-        assert index.extend()
+        assert index.index_next_batch()
     with closing(LogIndex(tmp_path, store)) as index:
         assert index.height == 100
         assert 50 in order(index, 50)
@@ -115,7 +115,7 @@ def test_an_interrupted_build_is_complete_in_answers_and_resumes(
 
 
 @pytest.mark.parametrize("damage", ["removed", "cut", "overwritten", "inner pages"])
-def test_an_unusable_file_is_rebuilt(tmp_path, store, damage):
+def test_damaged_or_missing_index_file_is_rebuilt(tmp_path, store, damage):
     built(tmp_path, store).thing.close()
     path = tmp_path / FILE
     content = path.read_bytes()
@@ -126,6 +126,6 @@ def test_an_unusable_file_is_rebuilt(tmp_path, store, damage):
         path.write_bytes(content[:kept] + rest)
     with closing(LogIndex(tmp_path, store)) as index:
         assert 200 in order(index, 200)
-        while index.extend():
+        while index.index_next_batch():
             pass
         assert order(index, 200) == [200]

@@ -15,7 +15,7 @@ from chandlery.node.storage.block_store import (
     SqliteBlockStore,
     export_preimages,
 )
-from chandlery.node.storage.preimages import MAX_PREIMAGE_BYTES, preimages_in
+from chandlery.node.storage.preimages import MAX_PREIMAGE_BYTES, extract_preimages
 from tests.node.storage.samples import BINDING, GENESIS, GENESIS_HASH, final_after
 
 
@@ -26,16 +26,18 @@ def receipt(value: bytes, digest: bytes | None = None) -> bytes:
 
 
 @pytest.mark.parametrize("size", [1, 32, 146, MAX_PREIMAGE_BYTES])
-def test_a_value_logged_with_its_hash_is_found(size: int) -> None:
-    assert preimages_in([receipt(b"a" * size)]) == [b"a" * size]
+def test_preimage_is_extracted_from_log_containing_its_hash(size: int) -> None:
+    assert extract_preimages([receipt(b"a" * size)]) == [b"a" * size]
 
 
-def test_a_value_that_is_too_long_or_has_another_hash_is_ignored() -> None:
+def test_oversized_or_mismatched_preimage_is_ignored() -> None:
     too_long = receipt(bytes(MAX_PREIMAGE_BYTES + 1))
-    assert preimages_in([too_long, receipt(b"a", keccak256(b"b"))]) == []
+    assert extract_preimages([too_long, receipt(b"a", keccak256(b"b"))]) == []
 
 
-def test_the_export_has_kept_values_and_those_of_omitted_blocks(tmp_path: Path) -> None:
+def test_preimage_export_includes_stored_and_omitted_block_values(
+    tmp_path: Path,
+) -> None:
     SqliteBlockStore.create(tmp_path, GENESIS_HASH, BINDING.identity)
     first = replace(final_after(GENESIS), receipts=(receipt(b"omitted"),))
     second = replace(final_after(first.header), receipts=(receipt(b"included"),))

@@ -54,7 +54,7 @@ def test_an_obsolete_block_is_neither_loaded_nor_exported(folder: Path) -> None:
     genesis: Any = SimpleNamespace(validators=VALIDATORS)
     with opened(folder) as store, export_blocks(folder, genesis) as export:
         assert store.body(first.header.digest) is None
-        assert export.bodies() == []
+        assert export.prepared_bodies() == []
 
 
 def test_storing_a_block_deletes_only_obsolete_ones(folder: Path) -> None:

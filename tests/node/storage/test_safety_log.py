@@ -13,8 +13,8 @@ from chandlery.node.storage import safety_log
 from chandlery.node.storage.memory import MemorySafetyLog
 from chandlery.node.storage.safety_log import (
     HEADER_BYTES,
-    Binding,
     FileSafetyLog,
+    SafetyLogBinding,
     SafetyLogCorrupt,
 )
 from tests.node.storage.samples import BINDING, prepared_record, record
@@ -42,12 +42,12 @@ def reload(log: Path) -> FileSafetyLog:
     return opened
 
 
-def test_an_empty_log_may_sign_anything(tmp_path: Path) -> None:
+def test_empty_safety_log_allows_signing(tmp_path: Path) -> None:
     state = reload(created(tmp_path)).load()
     assert (state.records, state.sign_above, state.can_sign) == ((), 0, True)
 
 
-def test_records_come_back_with_their_prepared_certificate(tmp_path: Path) -> None:
+def test_records_are_reloaded_with_their_prepared_certificate(tmp_path: Path) -> None:
     log = created(tmp_path)
     append(log, [PREPARE], [COMMIT])
     state = reload(log).load()
@@ -56,27 +56,27 @@ def test_records_come_back_with_their_prepared_certificate(tmp_path: Path) -> No
     assert state.height == 5
 
 
-def test_only_the_newest_height_is_given(tmp_path: Path) -> None:
+def test_load_returns_only_records_of_the_newest_height(tmp_path: Path) -> None:
     log = created(tmp_path)
     later = record(6, 0, MessageCode.PROPOSAL, keccak256(b"block 6"))
     append(log, [PREPARE, COMMIT], [later])
     assert reload(log).load().records == (later,)
 
 
-def test_the_state_follows_appends_without_reading_again(tmp_path: Path) -> None:
+def test_in_memory_state_matches_file_after_appends(tmp_path: Path) -> None:
     opened = FileSafetyLog(created(tmp_path), BINDING)
     opened.append([PREPARE])
     opened.append([COMMIT])
-    opened.forbid(9)
+    opened.forbid_signing(9)
     assert opened.load() == FileSafetyLog(tmp_path / "safety.log", BINDING).load()
     opened.close()
 
 
-def test_forbidden_heights_outlive_restarts_and_only_rise(tmp_path: Path) -> None:
+def test_signing_ban_survives_restart_and_never_decreases(tmp_path: Path) -> None:
     log = created(tmp_path)
     opened = FileSafetyLog(log, BINDING)
-    opened.forbid(12)
-    opened.forbid(7)
+    opened.forbid_signing(12)
+    opened.forbid_signing(7)
     opened.append([PREPARE])
     opened.close()
     assert reload(log).load().sign_above == 12
@@ -93,15 +93,15 @@ def test_a_missing_log_is_not_created_and_cannot_sign(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("field", ["identity", "validator", "genesis_hash"])
-def test_a_foreign_log_cannot_sign_and_stays_as_it_is(
+def test_log_of_another_node_cannot_sign_and_is_not_modified(
     tmp_path: Path, field: str
 ) -> None:
     log = created(tmp_path)
     append(log, [PREPARE])
     before = log.read_bytes()
-    values = {name: getattr(BINDING, name) for name in Binding.__slots__}
+    values = {name: getattr(BINDING, name) for name in SafetyLogBinding.__slots__}
     values[field] = bytes(len(values[field]))
-    opened = FileSafetyLog(log, Binding(**values))
+    opened = FileSafetyLog(log, SafetyLogBinding(**values))
     assert not opened.load().can_sign
     assert "another node" in opened.refusal
     with pytest.raises(StorageFailed, match="another node"):
@@ -109,7 +109,7 @@ def test_a_foreign_log_cannot_sign_and_stays_as_it_is(
     assert log.read_bytes() == before
 
 
-def test_create_replaces_nothing(tmp_path: Path) -> None:
+def test_create_does_not_overwrite_an_existing_log(tmp_path: Path) -> None:
     log = created(tmp_path)
     with pytest.raises(StorageFailed, match="not replaced"):
         FileSafetyLog.create(log, BINDING)
@@ -129,7 +129,7 @@ def test_a_last_record_torn_at_any_byte_is_dropped(tmp_path: Path) -> None:
         assert log.read_bytes() == whole
 
 
-def test_a_last_record_whose_end_was_never_written_is_dropped(tmp_path: Path) -> None:
+def test_last_record_with_zero_filled_tail_is_dropped(tmp_path: Path) -> None:
     """The file has its new length, but the last bytes were never written and read as
     zeros.
     """
@@ -145,7 +145,7 @@ def test_a_last_record_whose_end_was_never_written_is_dropped(tmp_path: Path) ->
         assert reload(log).load().records == (PREPARE,), size
 
 
-def test_a_batch_whose_end_was_never_written_is_dropped_from_there(
+def test_batch_with_zero_filled_tail_keeps_its_complete_records(
     tmp_path: Path,
 ) -> None:
     """The zeros may start at any sector, including within a frame or checksum."""
@@ -175,7 +175,7 @@ def test_a_torn_batch_keeps_its_complete_records(tmp_path: Path) -> None:
     assert reload(log).load().records == (PREPARE,)
 
 
-def test_a_flipped_bit_anywhere_is_refused(tmp_path: Path) -> None:
+def test_any_flipped_bit_is_detected_as_corruption(tmp_path: Path) -> None:
     log = created(tmp_path)
     append(log, [PREPARE], [COMMIT])
     whole = log.read_bytes()
@@ -189,7 +189,7 @@ def test_a_flipped_bit_anywhere_is_refused(tmp_path: Path) -> None:
         assert log.read_bytes() == damaged
 
 
-def test_a_record_that_was_cut_out_is_noticed(tmp_path: Path) -> None:
+def test_missing_record_is_detected_as_corruption(tmp_path: Path) -> None:
     log = created(tmp_path)
     append(log, [PREPARE])
     first_end = log.stat().st_size
@@ -208,12 +208,12 @@ def test_a_log_without_its_header_is_refused(tmp_path: Path, size: int) -> None:
         FileSafetyLog(log, BINDING)
 
 
-def test_a_new_height_drops_old_records_once_the_file_has_grown(
+def test_compaction_drops_records_of_old_heights(
     tmp_path: Path,
 ) -> None:
     log = created(tmp_path)
     opened = FileSafetyLog(log, BINDING, compact_bytes=2_000)
-    opened.forbid(3)
+    opened.forbid_signing(3)
     sizes = []
     for height in range(4, 40):
         opened.append([record(height, 0, MessageCode.PREPARE, keccak256(b"b"))])
@@ -227,7 +227,7 @@ def test_a_new_height_drops_old_records_once_the_file_has_grown(
     assert state.sign_above == 3
 
 
-def test_records_of_the_height_at_work_are_never_compacted_away(
+def test_compaction_keeps_all_records_of_the_current_height(
     tmp_path: Path,
 ) -> None:
     log = created(tmp_path)
@@ -264,7 +264,7 @@ def test_a_full_disk_leaves_the_log_as_it_was_and_can_be_tried_again(
     assert reload(log).load().records == (PREPARE, COMMIT)
 
 
-def test_a_failed_fsync_is_no_full_disk(
+def test_failed_fsync_is_fatal_and_not_treated_as_disk_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a failed fsync, the disk's contents are unknown, whatever the
@@ -285,24 +285,24 @@ def test_a_failed_fsync_is_no_full_disk(
         opened.append([PREPARE])
 
 
-def test_the_twin_in_memory_outlives_a_restart() -> None:
+def test_in_memory_safety_log_survives_simulated_restart() -> None:
     log = MemorySafetyLog(BINDING)
     log.append([PREPARE, COMMIT])
-    log.forbid(4)
+    log.forbid_signing(4)
     again = MemorySafetyLog(BINDING, log.data)
     assert again.load() == log.load()
     assert again.load().records == (PREPARE, COMMIT)
-    stranger = Binding(bytes(16), BINDING.validator, BINDING.genesis_hash)
+    stranger = SafetyLogBinding(bytes(16), BINDING.validator, BINDING.genesis_hash)
     assert not MemorySafetyLog(stranger, log.data).load().can_sign
 
 
-def test_a_log_that_begins_anew_forgets_what_was_prepared_and_not_what_was_signed(
+def test_log_reset_clears_prepared_certificate_but_keeps_signatures(
     tmp_path: Path,
 ) -> None:
     log = created(tmp_path)
     append(log, [PREPARE], [COMMIT])
     opened = FileSafetyLog(log, BINDING)
-    opened.begin_anew(5)
+    opened.clear_prepared_block(5)
     opened.close()
     state = reload(log).load()
     assert state.prepared is None
@@ -311,10 +311,10 @@ def test_a_log_that_begins_anew_forgets_what_was_prepared_and_not_what_was_signe
     assert signed[2] == (1, MessageCode.ROUND_CHANGE, None)
 
 
-def test_a_log_of_another_height_stays_as_it_is(tmp_path: Path) -> None:
+def test_log_reset_for_another_height_changes_nothing(tmp_path: Path) -> None:
     log = created(tmp_path)
     append(log, [PREPARE], [COMMIT])
     opened = FileSafetyLog(log, BINDING)
-    opened.begin_anew(6)
+    opened.clear_prepared_block(6)
     opened.close()
     assert reload(log).load().prepared == COMMIT.prepared

@@ -8,10 +8,14 @@ from pathlib import Path
 import pytest
 
 from chandlery.node.storage import system as files
-from chandlery.node.storage.system import SYSTEM_FILES, ThreadOffload, thread_lanes
+from chandlery.node.storage.system import (
+    SYSTEM_FILES,
+    ThreadOffload,
+    start_worker_threads,
+)
 
 
-async def test_work_given_to_a_lane_runs_in_order_on_one_thread():
+async def test_offloaded_work_runs_in_order_on_one_thread():
     lane = ThreadOffload("disk")
     threads = await asyncio.gather(*(lane(lambda at=at: note(at)) for at in range(20)))
     lane.close()
@@ -19,14 +23,14 @@ async def test_work_given_to_a_lane_runs_in_order_on_one_thread():
     assert len({thread for _, thread in threads}) == 1
 
 
-async def test_disk_work_never_runs_on_the_event_loop_however_quick_it_was():
-    lanes, close = thread_lanes()
+async def test_disk_work_never_runs_on_the_event_loop():
+    lanes, close = start_worker_threads()
     threads = {await lanes.disk(threading.get_ident) for _ in range(50)}
     close()
     assert threading.get_ident() not in threads
 
 
-async def test_an_error_of_the_work_belongs_to_whoever_awaits_it():
+async def test_worker_thread_exception_propagates_to_the_caller():
     lane = ThreadOffload("disk")
     with pytest.raises(ZeroDivisionError):
         await lane(lambda: 1 // 0)
@@ -38,8 +42,8 @@ def note(at: int) -> tuple[int, int]:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="names of threads are Linux's")
-async def test_the_system_shows_what_each_lane_is_for():
-    lanes, close = thread_lanes()
+async def test_worker_threads_have_descriptive_os_names():
+    lanes, close = start_worker_threads()
     shown = [
         await lane(own_name)
         for lane in (lanes.executor, lanes.disk, lanes.admission, lanes.background)
@@ -53,7 +57,7 @@ def own_name() -> str:
     return comm.read_text().strip()
 
 
-def test_on_macos_the_drive_itself_is_told_to_write(monkeypatch):
+def test_sync_uses_f_fullfsync_on_macos(monkeypatch):
     """On macOS, fsync(2) leaves data in the drive's cache, so F_FULLFSYNC is needed."""
     asked = []
     monkeypatch.setattr(files.sys, "platform", "darwin")

@@ -44,7 +44,9 @@ def held() -> uint256:
     ],
     ids=lambda code: str(code)[:24],
 )
-def test_an_abi_and_creation_code_are_enough(project_chain, tmp_path, code):
+def test_artifact_with_only_abi_and_bytecode_can_be_deployed(
+    project_chain, tmp_path, code
+):
     (tmp_path / "Seven.json").write_text(json.dumps({"abi": ABI, **code}))
     assert project_chain.deploy("Seven").seven() == 7
 
@@ -61,7 +63,7 @@ def test_an_artifact_of_a_dependency_is_deployed_by_its_path(project_chain, tmp_
         assert project_chain.last_receipt is deployment
 
 
-def test_a_library_is_deployed_once_while_it_is_on_the_chain(project_chain, tmp_path):
+def test_linked_library_is_reused_until_chain_is_reverted(project_chain, tmp_path):
     write_artifact(tmp_path, "Math", [], f"73{'00' * 20}00")
     placeholder = f"__${keccak256(b'Math:Math').hex()[:34]}$__"
     abi = [function("library", "", "address", "pure")]
@@ -88,7 +90,7 @@ def test_vyper_output_deploys_without_its_source(project_chain, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_factory_creates_from_a_blueprint_what_an_interface_reads(
+def test_contract_created_from_blueprint_is_read_through_interface(
     project_chain, tmp_path
 ):
     pytest.importorskip("vyper", reason="the compiler is not installed")

@@ -50,14 +50,14 @@ def test_a_project_keeps_its_own_fork_url_option(project, file, plugins, given):
     run(project, *given, plugins=plugins).assert_outcomes(passed=1)
 
 
-def test_a_conftest_that_is_found_late_can_define_the_option(project):
+def test_nested_conftest_can_define_the_fork_url_option(project):
     test = READS_OWN_OPTION.format("default")
     project.makepyfile(**{"a/b/conftest": OWN_OPTION, "a/b/test_it": test})
     run(project).assert_outcomes(passed=1)
 
 
 @pytest.mark.parametrize("option", ["--fork-url", "--chandlery-fork-url"])
-def test_both_option_names_work_when_nobody_else_defines_them(project, option):
+def test_both_fork_url_option_names_work_without_a_conflict(project, option):
     project.makepyfile(READS_OUR_OPTION)
     run(project, option, "given").assert_outcomes(passed=1)
     run(project, "-o", f"addopts={option}=given").assert_outcomes(passed=1)
@@ -67,7 +67,7 @@ def test_both_option_names_work_when_nobody_else_defines_them(project, option):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_own", [True, False])
-def test_xdist_workers_agree_on_who_owns_the_option(project, is_own):
+def test_xdist_workers_resolve_fork_url_option_consistently(project, is_own):
     project.makeconftest(OWN_OPTION if is_own else "")
     project.makepyfile(READS_OWN_OPTION.format("given") if is_own else READS_OUR_OPTION)
     words = ("-pxdist.plugin", f"-p{OURS}", "-n1", "--fork-url", "given")
@@ -75,7 +75,7 @@ def test_xdist_workers_agree_on_who_owns_the_option(project, is_own):
 
 
 @pytest.mark.parametrize("plugins", [["other", OURS], [OURS, "other"]])
-def test_fixtures_marks_and_ini_keys_of_another_plugin_win(project, plugins):
+def test_other_plugins_fixtures_marks_and_ini_keys_take_precedence(project, plugins):
     project.makepyfile(
         other="""
         import pytest

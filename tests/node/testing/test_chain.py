@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from chandlery.node.execution.select import choose
+from chandlery.node.execution.select import choose_executor
 from chandlery.node.testing.chain import ChainCache, DevChainError, InProcessChain
 
 AT = "0x" + "77" * 20
@@ -39,14 +39,14 @@ def chain(cache: ChainCache) -> InProcessChain:
     return cache.get()
 
 
-def test_it_runs_on_the_fastest_executor_that_is_installed(
+def test_dev_chain_uses_the_fastest_installed_executor(
     chain: InProcessChain,
 ) -> None:
-    assert chain.executor == choose("auto")
+    assert chain.executor == choose_executor("auto")
     assert chain.request("web3_clientVersion").endswith("/" + chain.executor)
 
 
-def test_another_executor_is_another_chain(
+def test_chain_cache_keeps_a_separate_chain_per_executor(
     cache: ChainCache, chain: InProcessChain
 ) -> None:
     other = cache.get(executor="pyevm")
@@ -56,7 +56,7 @@ def test_another_executor_is_another_chain(
     assert cache.get(executor="pyevm") is other
 
 
-def test_whatever_happens_inside_is_undone(chain: InProcessChain) -> None:
+def test_isolated_block_undoes_all_chain_changes(chain: InProcessChain) -> None:
     chain.mine()
     before = chain.request("eth_getBlockByNumber", "latest", False)
     with chain.isolated():
@@ -72,7 +72,7 @@ def test_whatever_happens_inside_is_undone(chain: InProcessChain) -> None:
         chain.request("eth_sendTransaction", {"from": AT, "to": AT})
 
 
-def test_a_trace_is_read_as_deep_as_calls_go() -> None:
+def test_trace_of_maximum_call_depth_can_be_parsed() -> None:
     # Use a subprocess, because importing web3.py raises Python's recursion limit.
     ran = subprocess.run(
         [sys.executable, "-c", DEEP_CALLS], capture_output=True, text=True, check=False
@@ -81,7 +81,7 @@ def test_a_trace_is_read_as_deep_as_calls_go() -> None:
     assert ran.stdout == "1026\n", ran.stderr
 
 
-def test_parameters_without_end_are_refused(chain: InProcessChain) -> None:
+def test_self_referential_parameters_are_rejected(chain: InProcessChain) -> None:
     endless: list[object] = []
     endless.append(endless)
     with pytest.raises(TypeError, match="Recursion"):
@@ -120,7 +120,7 @@ def balance(chain: InProcessChain, at: str = AT) -> int:
     return int(chain.request("eth_getBalance", at, "latest"), 16)
 
 
-def test_a_test_leaves_the_fork_as_it_was(fork: InProcessChain) -> None:
+def test_isolated_block_restores_the_forked_chain(fork: InProcessChain) -> None:
     for _ in range(2):
         with fork.isolated():
             assert (fork.w3().eth.block_number, balance(fork)) == (2, 7)
@@ -130,7 +130,7 @@ def test_a_test_leaves_the_fork_as_it_was(fork: InProcessChain) -> None:
             assert balance(fork) == 7
 
 
-def test_a_test_may_fork_another_block(
+def test_isolated_block_can_fork_another_height_and_is_undone(
     fork: InProcessChain, origin: InProcessChain
 ) -> None:
     with fork.isolated():
@@ -146,7 +146,7 @@ def test_a_test_may_fork_another_block(
         fork.revert(snapshot)
 
 
-def test_a_plain_chain_may_fork_and_is_plain_again(
+def test_forking_inside_isolated_block_is_undone(
     forks_cache: ChainCache, origin: InProcessChain
 ) -> None:
     plain = forks_cache.get(chain_id=7)
@@ -158,7 +158,9 @@ def test_a_plain_chain_may_fork_and_is_plain_again(
     plain.mine()
 
 
-def test_settings_are_checked(forks_cache: ChainCache, origin: InProcessChain) -> None:
+def test_invalid_fork_settings_are_rejected(
+    forks_cache: ChainCache, origin: InProcessChain
+) -> None:
     with pytest.raises(TypeError, match="did you mean 'fork_block'"):
         forks_cache.get(fork_url=origin.serve(), fork_blok=1)
     with pytest.raises(TypeError, match="needs a fork_url"):

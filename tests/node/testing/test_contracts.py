@@ -71,7 +71,7 @@ def vault(chain: DevChain) -> Contract:
     return chain.deploy("Vault", chain.accounts[0], value=100)
 
 
-def test_functions_return_what_the_contract_returns(
+def test_contract_methods_return_decoded_values(
     chain: DevChain, vault: Contract
 ) -> None:
     owner, friend = chain.accounts[:2]
@@ -83,7 +83,7 @@ def test_functions_return_what_the_contract_returns(
     assert chain.balance(vault) == 100
 
 
-def test_amounts_have_units_as_people_write_them(vault: Contract) -> None:
+def test_value_accepts_amounts_with_ether_units(vault: Contract) -> None:
     assert vault.deposit(value="1.5 ether") == 100 + 15 * 10**17
     assert vault.deposit(value="3 gwei") == 100 + 15 * 10**17 + 3 * 10**9
     with pytest.raises(ValueError, match="is negative"):
@@ -93,7 +93,7 @@ def test_amounts_have_units_as_people_write_them(vault: Contract) -> None:
             vault.deposit(value=wrong)
 
 
-def test_events_are_lists_by_name(vault: Contract) -> None:
+def test_events_are_listed_by_event_name(vault: Contract) -> None:
     assert vault.events.Deposited == []
     vault.deposit(value=20)
     vault.deposit(value=30)
@@ -102,14 +102,14 @@ def test_events_are_lists_by_name(vault: Contract) -> None:
         vault.events.Withdrawn  # noqa: B018
 
 
-def test_a_revert_has_its_reason_and_its_line(vault: Contract) -> None:
+def test_revert_error_includes_reason_and_source_line(vault: Contract) -> None:
     with pytest.raises(Reverted, match="too little") as found:
         vault.deposit(value=9)
     assert found.value.reason == "too little"
     assert "Vault.vy:25 " in str(found.value)
 
 
-def test_a_revert_is_expected_for_its_whole_reason(
+def test_reverts_helper_matches_the_whole_reason(
     chain: DevChain, vault: Contract
 ) -> None:
     with chain.reverts("too little"):
@@ -130,7 +130,7 @@ def test_a_revert_is_expected_for_its_whole_reason(
         vault.deposit(value=10)
 
 
-def test_what_web3_sends_may_be_expected_to_revert_as_well(
+def test_reverts_helper_works_with_web3_transactions(
     chain: DevChain, vault: Contract
 ) -> None:
     withdraw = vault.w3.functions.withdraw(101)
@@ -142,14 +142,14 @@ def test_what_web3_sends_may_be_expected_to_revert_as_well(
         1 / 0  # noqa: B018
 
 
-def test_anybody_may_be_the_sender(chain: DevChain, vault: Contract) -> None:
+def test_any_address_can_be_the_sender(chain: DevChain, vault: Contract) -> None:
     stranger = "0x" + "ab" * 20
     chain.set_balance(stranger, 10**18)
     vault.deposit(value=10, sender=stranger)
     assert vault.newest().payer.lower() == stranger
 
 
-def test_a_name_that_is_not_there_is_told_with_the_nearest(
+def test_unknown_contract_name_suggests_the_closest_match(
     chain: DevChain, vault: Contract
 ) -> None:
     with pytest.raises(Exception, match=r"has no Vault; there is src.Vault\.vy"):
@@ -161,9 +161,7 @@ def test_a_name_that_is_not_there_is_told_with_the_nearest(
 
 
 @pytest.mark.slow
-def test_a_source_is_compiled_again_once_it_is_another_one(
-    chain: DevChain, tmp_path: Path
-) -> None:
+def test_changed_source_is_recompiled(chain: DevChain, tmp_path: Path) -> None:
     source = tmp_path / "Box.vy"
     with chandlery.DevChain(tmp_path, executor="pyevm") as other:
         for number in (1, 2):
@@ -177,7 +175,7 @@ def test_a_source_is_compiled_again_once_it_is_another_one(
 
 
 @pytest.mark.slow
-def test_a_script_needs_no_pytest() -> None:
+def test_dev_chain_works_without_pytest_installed() -> None:
     program = (
         "import sys; sys.modules['pytest'] = None\n"
         "import chandlery\n"

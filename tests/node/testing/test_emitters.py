@@ -54,7 +54,7 @@ def unnamed(chain, runtime):
 
 
 @pytest.mark.parametrize("is_delegate", [False, True])
-def test_an_event_has_the_names_of_the_code_that_emitted_it(make, is_delegate):
+def test_event_is_decoded_with_the_abi_of_the_emitting_code(make, is_delegate):
     bank = make(LOGS, GO, item("event", "Deposit", RIGHT))
     front = make(forwarding(bank, is_delegate), GO, item("event", "Deposit", SWAPPED))
     [event] = front.go.transact(1000, 7).events.Deposit
@@ -63,7 +63,7 @@ def test_an_event_has_the_names_of_the_code_that_emitted_it(make, is_delegate):
     assert (front if is_delegate else bank).events.Deposit == [event]
 
 
-def test_an_unknown_emitter_gets_no_names_until_it_is_identified(
+def test_event_of_unknown_contract_is_decoded_once_abi_is_attached(
     project_chain, make, tmp_path
 ):
     bank = unnamed(project_chain, LOGS)
@@ -80,7 +80,7 @@ def test_an_unknown_emitter_gets_no_names_until_it_is_identified(
     assert receipt.events.Deposit[0].assets == 1000
 
 
-def test_a_contract_that_no_test_deployed_is_identified_by_its_code(
+def test_unregistered_contract_is_identified_by_its_bytecode(
     project_chain, make, tmp_path
 ):
     write_artifact(tmp_path, "Child", [item("event", "Deposit", RIGHT)], LOGS)
@@ -88,9 +88,7 @@ def test_a_contract_that_no_test_deployed_is_identified_by_its_code(
     assert front.go.transact(1000, 7).events.Deposit[0].assets == 1000
 
 
-def test_an_address_that_a_revert_has_freed_gets_the_new_contracts_abi(
-    project_chain, make
-):
+def test_redeployed_address_uses_the_abi_of_the_new_contract(project_chain, make):
     for names in (RIGHT, SWAPPED):
         with project_chain.isolated():
             bank = make(LOGS, GO, item("event", "Deposit", names))
@@ -99,7 +97,7 @@ def test_an_address_that_a_revert_has_freed_gets_the_new_contracts_abi(
 
 
 @pytest.mark.parametrize("is_delegate", [False, True])
-def test_an_error_has_the_names_of_the_code_that_raised_it(make, is_delegate):
+def test_error_is_decoded_with_the_abi_of_the_reverting_code(make, is_delegate):
     make(STOP, item("error", "go", SWAPPED))
     bank = make(REVERT_WITH_CALLDATA, GO, item("error", "go", RIGHT))
     front = make(forwarding(bank, is_delegate), GO, item("error", "go", SWAPPED))
@@ -111,7 +109,7 @@ def test_an_error_has_the_names_of_the_code_that_raised_it(make, is_delegate):
         assert "shares=1000" not in str(caught.value)
 
 
-def test_an_undeclared_error_is_not_a_revert_without_a_reason(project_chain, make):
+def test_unknown_custom_error_does_not_match_an_empty_reason(project_chain, make):
     box = make(REVERT_WITH_CALLDATA, GO)
     with (
         pytest.raises(AssertionError, match="unknown error"),
@@ -143,7 +141,7 @@ def test_a_failure_shows_each_call_with_its_arguments_and_line(project_chain, tm
         assert line in str(caught.value)
 
 
-def test_bytes_equal_every_form_of_their_value(make):
+def test_returned_bytes_compare_equal_to_hex_and_text_forms(make):
     root = "0x" + "ab" * 32
     echo = make(ECHO, function("f", "bytes32", "bytes32", "pure"))
     found = echo.f(root)
@@ -156,7 +154,9 @@ def test_bytes_equal_every_form_of_their_value(make):
         assert found != "0x0"
 
 
-def test_amounts_are_accepted_as_integers_and_equal_the_result(project_chain, make):
+def test_ether_amount_strings_work_as_integer_arguments_and_results(
+    project_chain, make
+):
     echo = make(ECHO, function("f", "int256[]", "int256[]", "pure"))
     one, less = echo.f(["1 ether", "-1.5 gwei"])
     assert (one, less) == (10**18, -1_500_000_000) == echo.f([one, less])
@@ -173,7 +173,7 @@ def test_amounts_are_accepted_as_integers_and_equal_the_result(project_chain, ma
     assert type(make(ECHO, *overloaded).f("1 ether")) is str
 
 
-def test_an_indexed_array_equals_its_items_and_its_hash(make):
+def test_indexed_array_compares_equal_to_its_items_and_its_hash(make):
     digest = keccak256((1).to_bytes(32) + (2).to_bytes(32)).hex()
     code = f"7f{digest}7f{keccak256(b'Seen(uint8[])').hex()}5f5fa2"
     desk = make(code, function("go"), item("event", "Seen", "uint8[] indexed items"))
@@ -183,7 +183,7 @@ def test_an_indexed_array_equals_its_items_and_its_hash(make):
     assert event.items != [2, 1]
 
 
-def test_calldata_is_what_a_call_would_send(project_chain, make):
+def test_calldata_helper_matches_the_sent_transaction_input(project_chain, make):
     box = make(STOP, GO)
     sent = project_chain.w3.eth.get_transaction(box.go.transact(1, "2 gwei").hash)
     assert box.go.calldata(1, "2 gwei") == sent["input"]

@@ -31,7 +31,7 @@ async def test_asynchronous_examples_are_isolated(devchain_async_w3, wei):
     assert await devchain_async_w3.eth.get_balance(PAYEE) == wei
 
 
-def test_one_run_of_a_state_machine_is_one_example(devchain):
+def test_chain_is_reset_once_per_state_machine_run(devchain):
     class Miner(RuleBasedStateMachine):
         height = 0
 
@@ -47,7 +47,7 @@ def test_one_run_of_a_state_machine_is_one_example(devchain):
 
 
 @pytest.mark.slow
-def test_other_fixtures_are_still_checked_and_failures_still_explained(pytester):
+def test_hypothesis_health_checks_and_failure_reports_still_work(pytester):
     pytester.makepyfile(
         f"""
         from hypothesis import given, strategies as st

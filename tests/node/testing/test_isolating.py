@@ -37,7 +37,7 @@ def suite(pytester: pytest.Pytester) -> pytest.Pytester:
 
 
 @pytest.mark.parametrize("scope", ["class", "module", "session"])
-def test_a_test_that_names_only_its_contract_is_undone(
+def test_chain_is_reset_for_test_using_only_a_contract_fixture(
     suite: pytest.Pytester, scope: str
 ) -> None:
     suite.makepyfile(
@@ -58,7 +58,7 @@ def test_a_test_that_names_only_its_contract_is_undone(
     suite.runpytest_inprocess("-q").assert_outcomes(passed=3)
 
 
-def test_a_chain_of_ones_own_takes_part_and_so_do_fixtures_of_a_test(
+def test_user_created_chain_and_function_fixtures_are_isolated(
     suite: pytest.Pytester,
 ) -> None:
     suite.makepyfile(
@@ -93,7 +93,7 @@ def test_a_chain_of_ones_own_takes_part_and_so_do_fixtures_of_a_test(
     suite.runpytest_inprocess("-q").assert_outcomes(passed=3)
 
 
-def test_a_shared_fixture_that_is_fetched_late_stays_and_the_test_does_not(
+def test_lazily_requested_shared_fixture_outlives_test_rollback(
     suite: pytest.Pytester,
 ) -> None:
     suite.makepyfile(
@@ -126,7 +126,7 @@ def test_a_shared_fixture_that_is_fetched_late_stays_and_the_test_does_not(
     suite.runpytest_inprocess("-q").assert_outcomes(passed=3)
 
 
-def test_the_blocks_of_a_shared_fixture_that_is_fetched_late_stay(
+def test_blocks_of_lazily_requested_shared_fixture_are_kept(
     suite: pytest.Pytester,
 ) -> None:
     suite.makepyfile(
@@ -160,7 +160,7 @@ def test_the_blocks_of_a_shared_fixture_that_is_fetched_late_stay(
     suite.runpytest_inprocess("-q").assert_outcomes(passed=3)
 
 
-def test_a_late_fixture_that_used_what_the_test_made_keeps_its_accounts(
+def test_lazy_fixture_keeps_contracts_it_used_from_the_test(
     suite: pytest.Pytester,
 ) -> None:
     suite.makepyfile(
@@ -186,7 +186,7 @@ def test_a_late_fixture_that_used_what_the_test_made_keeps_its_accounts(
     suite.runpytest_inprocess("-q").assert_outcomes(passed=2)
 
 
-def test_shared_fixtures_are_on_the_chain_that_the_mark_or_the_ini_file_names(
+def test_shared_fixtures_use_chain_configured_by_mark_or_ini_file(
     suite: pytest.Pytester,
 ) -> None:
     suite.makepyfile(

@@ -7,7 +7,7 @@ import textwrap
 
 import pytest
 
-from chandlery.node.testing.lazy_imports import no_collection
+from chandlery.node.testing.lazy_imports import gc_paused
 
 
 def run(program: str) -> None:
@@ -18,9 +18,7 @@ def run(program: str) -> None:
 
 
 @pytest.mark.slow
-def test_web3_comes_without_the_pairings_until_a_validators_keystore_needs_them() -> (
-    None
-):
+def test_web3_import_defers_pairing_modules_until_keystore_needs_them() -> None:
     run(
         """
         import sys
@@ -43,12 +41,12 @@ def test_web3_comes_without_the_pairings_until_a_validators_keystore_needs_them(
 
 
 @pytest.mark.slow
-def test_who_imports_the_pairings_has_all_of_them() -> None:
+def test_importing_py_ecc_bls_replaces_the_lazy_placeholder() -> None:
     run(
         """
         import sys
         from chandlery.node.testing import lazy_imports
-        sys.modules["py_ecc.bls"] = lazy_imports._Placeholder("py_ecc.bls")
+        sys.modules["py_ecc.bls"] = lazy_imports._LazyModule("py_ecc.bls")
         from py_ecc.bls import G2Basic
         import py_ecc.bls
         assert py_ecc.bls.G2Basic is G2Basic
@@ -63,34 +61,34 @@ def test_who_imports_the_pairings_has_all_of_them() -> None:
 
 
 @pytest.mark.slow
-def test_py_evm_has_its_pairings_when_a_contract_asks() -> None:
+def test_py_evm_loads_pairing_modules_on_first_use() -> None:
     run(
         """
         import sys
         from chandlery.node.testing import lazy_imports
-        with lazy_imports.no_pairings():
+        with lazy_imports.defer_pairing_imports():
             from eth.precompiles.ecpairing import ecpairing
             from eth.precompiles.bls12_381 import bls12_381_pairing
-        assert not set(lazy_imports.PAIRINGS) & set(sys.modules)
+        assert not set(lazy_imports.PAIRING_MODULES) & set(sys.modules)
         from py_ecc import optimized_bls12_381 as bls, optimized_bn128 as bn
         assert bls12_381_pairing.pairing(bls.Z2, bls.G1) == bls.FQ12.one()
         assert bn.pairing(bn.Z2, bn.G1) == bn.FQ12.one()
-        assert set(lazy_imports.PAIRINGS) <= set(sys.modules)
+        assert set(lazy_imports.PAIRING_MODULES) <= set(sys.modules)
         """
     )
 
 
-def test_collection_goes_on_as_it_was() -> None:
+def test_no_collection_restores_garbage_collector_state() -> None:
     assert gc.isenabled()
-    with no_collection():
+    with gc_paused():
         assert not gc.isenabled()
-        with no_collection():
+        with gc_paused():
             pass
         assert not gc.isenabled()
     assert gc.isenabled()
 
 
-def test_a_chain_in_the_process_needs_no_http() -> None:
+def test_importing_in_process_chain_loads_no_heavy_dependencies() -> None:
     run(
         """
         import sys

@@ -11,17 +11,17 @@ import pytest
 from chandlery.node.devchain.sources.project import Sources
 from chandlery.node.devchain.sources.source_map import SourceMap
 from chandlery.node.testing.measuring import (
-    CREATION,
+    DEPLOYMENT_LABEL,
     Branch,
-    Recorder,
-    branches_of,
+    GasCoverageRecorder,
+    all_branches,
+    branches_taken,
     coverage_lines,
-    executed,
+    executed_counters,
+    function_branch_summary,
     gas_lines,
-    hits_of,
     lcov,
-    structure_line,
-    taken,
+    line_hit_counts,
 )
 from tests.node.devchain.asking import dev_chain
 from tests.node.devchain.sources.test_solidity import BUILD_INFO
@@ -37,7 +37,9 @@ EMPTY = b"\xee" * 20
 
 
 @pytest.mark.parametrize("executor", ["native", "pyevm"])
-async def test_steps_belong_to_the_call_that_ran_them(executor: str) -> None:
+async def test_trace_steps_are_attributed_to_the_call_that_ran_them(
+    executor: str,
+) -> None:
     pytest.importorskip("chandlery_native" if executor == "native" else "eth")
     # Mix calls to accounts with and without code.
     each = (EMPTY, IDENTITY, CALLEE, EMPTY, CALLEE)
@@ -53,7 +55,7 @@ async def test_steps_belong_to_the_call_that_ran_them(executor: str) -> None:
         ]
     codes = (f"0x{CALLEE.hex()}", f"0x{CALLER.hex()}")
     ran = list(
-        executed(
+        executed_counters(
             tree,
             steps["structLogs"],
             lambda call: call["to"] in codes and not call.get("error"),
@@ -64,7 +66,7 @@ async def test_steps_belong_to_the_call_that_ran_them(executor: str) -> None:
     assert [call["to"] for call, _ in ran[2:]] == [f"0x{CALLER.hex()}"]
 
 
-def test_a_call_that_ends_at_a_call_takes_none_from_its_caller() -> None:
+def test_call_ending_in_a_call_opcode_does_not_take_its_callers_steps() -> None:
     def step(pc: int, op: str, depth: int) -> dict[str, Any]:
         return {"pc": pc, "op": op, "depth": depth}
 
@@ -77,31 +79,33 @@ def test_a_call_that_ends_at_a_call_takes_none_from_its_caller() -> None:
         step(3, "CALL", 1),
         step(4, "STOP", 2),
     ]
-    ran = executed(tree, steps, lambda call: call is not nobody)
+    ran = executed_counters(tree, steps, lambda call: call is not nobody)
     found = {call["to"]: counters for call, counters in ran}
     assert found == {"first": {1}, "last": {4}, "top": {0, 2, 3}}
 
 
-def test_what_workers_gathered_is_added_up() -> None:
-    recorders = [Recorder(Sources(), with_lines=True) for _ in range(2)]
+def test_gas_and_coverage_data_of_workers_is_merged() -> None:
+    recorders = [GasCoverageRecorder(Sources(), with_lines=True) for _ in range(2)]
     for gas, recorder in enumerate(recorders, 7):
-        recorder.gas["Shop", CREATION, "transaction"] = Counter({gas: 1, 9: 2})
+        recorder.gas["Shop", DEPLOYMENT_LABEL, "transaction"] = Counter({gas: 1, 9: 2})
         recorder.lines["Shop.vy", 3] = gas
-        recorder.missed = 1
+        recorder.untraced_count = 1
     first, second = recorders
     first.merge(second.data())
-    assert first.gas == {("Shop", CREATION, "transaction"): Counter({7: 1, 8: 1, 9: 4})}
-    assert (first.lines, first.missed) == ({("Shop.vy", 3): 15}, 2)
+    assert first.gas == {
+        ("Shop", DEPLOYMENT_LABEL, "transaction"): Counter({7: 1, 8: 1, 9: 4})
+    }
+    assert (first.lines, first.untraced_count) == ({("Shop.vy", 3): 15}, 2)
 
 
 def contract(path: str, *lines: int) -> SourceMap:
     return SourceMap(path, bytes(9), dict(enumerate(lines)), {}, ())
 
 
-def test_lines_that_never_ran_are_spans_between_those_that_did() -> None:
+def test_coverage_report_shows_missed_lines_as_ranges() -> None:
     sources = Sources([contract("a.vy", 3, 4, 9, 11, 12, 20), contract("long.vy", 1)])
     ran = Counter({("a.vy", 11): 2, ("long.vy", 1): 1, ("elsewhere.vy", 1): 1})
-    hits = hits_of(sources, ran)
+    hits = line_hit_counts(sources, ran)
     assert list(coverage_lines(hits)) == [
         "a.vy         1 of 6      16%  3-9, 12-20",
         "long.vy      1 of 1     100%",
@@ -111,7 +115,7 @@ def test_lines_that_never_ran_are_spans_between_those_that_did() -> None:
     assert lcov(hits).endswith("SF:long.vy\nDA:1,1\nLF:1\nLH:1\nend_of_record\n")
 
 
-def test_dependencies_are_not_what_the_tests_are_for() -> None:
+def test_coverage_excludes_dependency_sources() -> None:
     paths = (
         "lib/a.sol",
         "node_modules/a/b.sol",
@@ -119,15 +123,15 @@ def test_dependencies_are_not_what_the_tests_are_for() -> None:
         "src/lib.sol",
     )
     sources = Sources([contract(path, 1) for path in paths])
-    assert list(hits_of(sources, {})) == ["src/lib.sol"]
+    assert list(line_hit_counts(sources, {})) == ["src/lib.sol"]
 
 
-def test_nearly_everything_is_not_everything() -> None:
+def test_incomplete_coverage_is_not_rounded_up_to_100_percent() -> None:
     hits = {"a.vy": dict.fromkeys(range(1, 1_001), 1) | {500: 0}}
     assert next(coverage_lines(hits)).endswith(" 99%  500")
 
 
-def test_gas_is_a_table_for_each_contract() -> None:
+def test_gas_report_has_one_table_per_contract() -> None:
     gas = {
         ("Shop", "buy(uint256)", "transaction"): Counter({40_000: 3, 80_000: 1}),
         ("Shop", "buy(uint256)", "call"): Counter({900: 1}),
@@ -189,7 +193,9 @@ def suite(pytester: pytest.Pytester) -> pytest.Pytester:
     return pytester
 
 
-def test_gas_and_lines_are_told_after_the_tests(suite: pytest.Pytester) -> None:
+def test_gas_and_coverage_reports_are_printed_after_the_run(
+    suite: pytest.Pytester,
+) -> None:
     words = ("--chandlery-gas", "--chandlery-coverage", "--chandlery-lcov=ran.lcov")
     result = suite.runpytest_inprocess("-q", *words)
     result.assert_outcomes(passed=5)
@@ -208,7 +214,7 @@ def test_gas_and_lines_are_told_after_the_tests(suite: pytest.Pytester) -> None:
     )
 
 
-def test_without_sources_gas_has_no_names_and_lines_say_what_is_missing(
+def test_without_sources_gas_report_shows_selectors_and_a_hint(
     suite: pytest.Pytester,
 ) -> None:
     words = ("-q", "--chandlery-gas", "--chandlery-coverage", "-o", "devchain_sources=")
@@ -220,7 +226,7 @@ def test_without_sources_gas_has_no_names_and_lines_say_what_is_missing(
     assert not (suite.path / "lcov.info").exists()
 
 
-def test_a_file_that_is_no_compiler_output_stops_the_run(
+def test_invalid_compiler_output_is_a_pytest_usage_error(
     suite: pytest.Pytester,
 ) -> None:
     (suite.path / "out" / "build.json").write_text(json.dumps({"a.sol": 5}))
@@ -238,20 +244,22 @@ def idle(): pass
 """
 
 
-def test_a_branch_counts_when_the_code_goes_on_there(
+def test_branch_coverage_counts_only_taken_branches(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("a.vy").write_text(SOURCE)
     known = SourceMap("a.vy", bytes(9), {4: 3}, {}, (), branches={4: (4, 8)})
     fell, jumped = Branch("a.vy", 3, 4, False), Branch("a.vy", 3, 4, True)
-    branches = Counter(branches_of(Sources([known])))
+    branches = Counter(all_branches(Sources([known])))
     assert branches == {fell: 0, jumped: 0}
-    branches.update(taken(known, {3, 4, 8}))
-    branches.update(taken(known, {3, 4, 8}))
+    branches.update(branches_taken(known, {3, 4, 8}))
+    branches.update(branches_taken(known, {3, 4, 8}))
     assert branches == {fell: 0, jumped: 2}
     hits = {"a.vy": {3: 2, 6: 0}}
-    assert structure_line(hits, branches) == "functions 1 of 2, branches 1 of 2"
+    assert (
+        function_branch_summary(hits, branches) == "functions 1 of 2, branches 1 of 2"
+    )
     record = lcov(hits, branches).split()
     assert {"FN:2,ran", "FNDA:2,ran", "FNDA:0,idle", "FNH:1"} <= set(record)
     assert {"BRDA:3,4,0,0", "BRDA:3,4,1,2", "BRF:2", "BRH:1"} <= set(record)

@@ -10,7 +10,7 @@ from chandlery.node.networks.relays import Link
 from tests.common.test_relay import PATIENCE_S, ask, echo, is_silent
 
 
-async def test_a_mended_link_ends_what_was_cut_and_lets_new_connections_pass() -> None:
+async def test_healed_link_closes_old_connections_and_accepts_new_ones() -> None:
     async with echo() as (port, heard):
         link = Link(0, 1, "127.0.0.1", port)
         await link.open()
@@ -20,7 +20,7 @@ async def test_a_mended_link_ends_what_was_cut_and_lets_new_connections_pass() -
         link.delay_s = 0.01
         streams[1].write(b"held")
         assert await is_silent(streams[0])
-        link.mend()
+        link.heal()
         with suppress(ConnectionResetError):  # A reset also counts as closed.
             async with asyncio.timeout(PATIENCE_S):
                 assert await streams[0].read() == b""
@@ -47,7 +47,7 @@ def tied(*command: str) -> "subprocess.Popen[bytes]":
     )
 
 
-def test_it_runs_until_the_other_end_of_its_input_closes() -> None:
+def test_child_process_terminates_when_its_stdin_closes() -> None:
     with tied(*SERVES) as process:
         assert process.stdin is not None
         assert process.stdout is not None
@@ -59,6 +59,6 @@ def test_it_runs_until_the_other_end_of_its_input_closes() -> None:
         assert process.wait(TIMEOUT_S) == -signal.SIGTERM
 
 
-def test_it_ends_as_the_module_does() -> None:
+def test_child_process_exits_with_the_exit_code_of_its_module() -> None:
     with tied("compileall", "--no-such-option") as process:
         assert process.wait(TIMEOUT_S) == 2

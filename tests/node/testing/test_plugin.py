@@ -42,7 +42,7 @@ import pytest
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch):
-    monkeypatch.setattr("chandlery.node.testing.web3_clients.GOSSIP_S", 30.0)
+    monkeypatch.setattr("chandlery.node.testing.web3_clients.GOSSIP_WAIT_S", 30.0)
 """
 
 
@@ -62,7 +62,7 @@ def origin() -> Iterator[InProcessChain]:
     cache.close()
 
 
-def test_the_examples_of_the_guide_pass_on_workers_with_chains_of_their_own(
+def test_guide_examples_pass_under_xdist(
     suite: pytest.Pytester, monkeypatch: pytest.MonkeyPatch, origin: InProcessChain
 ) -> None:
     monkeypatch.setenv("NODE_URL", origin.serve())
@@ -91,7 +91,7 @@ def test_the_examples_of_the_guide_pass_on_workers_with_chains_of_their_own(
     result.stdout.fnmatch_lines(["*gas used on dev chains*", "(deployment) *"])
 
 
-def test_a_mnemonic_is_not_among_the_locals_of_a_failure(
+def test_mnemonic_is_hidden_from_showlocals_output(
     suite: pytest.Pytester,
 ) -> None:
     suite.makepyfile(
@@ -111,7 +111,7 @@ def test_a_mnemonic_is_not_among_the_locals_of_a_failure(
     result.stdout.no_fnmatch_line("*winner thank year legal*")
 
 
-def test_the_networks_of_the_guide_survive_a_killed_validator_and_a_liar(
+def test_guide_examples_for_validator_networks_pass(
     suite: pytest.Pytester,
 ) -> None:
     examples = [text for text in EXAMPLES if "qbft_network" in text]
@@ -182,7 +182,7 @@ def test_a_failing_network_test_shows_every_round_state_and_the_seed(
     assert re.search(r'"round": \d+', text)
 
 
-def test_a_partition_stops_a_network_and_healing_frees_it(
+def test_partition_halts_the_network_and_healing_resumes_it(
     suite: pytest.Pytester,
 ) -> None:
     suite.makepyfile(
@@ -208,7 +208,7 @@ def test_a_partition_stops_a_network_and_healing_frees_it(
     suite.runpytest_subprocess("-q").assert_outcomes(passed=1)
 
 
-def test_what_a_test_did_is_undone_whatever_it_did(suite: pytest.Pytester) -> None:
+def test_chain_is_restored_after_every_test(suite: pytest.Pytester) -> None:
     suite.makepyfile(
         """
         import pytest
@@ -237,7 +237,7 @@ def test_what_a_test_did_is_undone_whatever_it_did(suite: pytest.Pytester) -> No
     suite.runpytest_inprocess("-q").assert_outcomes(passed=3, failed=1)
 
 
-def test_a_contract_that_is_not_compiled_is_told_in_the_line_that_wants_it(
+def test_uncompiled_contract_error_points_at_the_deploy_line(
     suite: pytest.Pytester,
 ) -> None:
     (suite.path / "hardhat.config.js").touch()
@@ -254,7 +254,9 @@ def test_a_contract_that_is_not_compiled_is_told_in_the_line_that_wants_it(
     result.stdout.no_fnmatch_line("*def find(*")
 
 
-def test_a_failure_says_what_contracts_did(suite: pytest.Pytester) -> None:
+def test_failure_report_shows_reverts_and_console_output(
+    suite: pytest.Pytester,
+) -> None:
     suite.makepyfile(
         """
         import pytest
@@ -296,7 +298,7 @@ def test_a_failure_says_what_contracts_did(suite: pytest.Pytester) -> None:
     assert "failed transactions" not in third
 
 
-def test_a_run_that_ends_hard_leaves_no_validators(suite: pytest.Pytester) -> None:
+def test_validators_exit_when_pytest_is_killed(suite: pytest.Pytester) -> None:
     suite.makepyfile(
         """
         import os
@@ -321,7 +323,7 @@ def has_ended(process: int) -> bool:
         return True
 
 
-def test_a_suite_that_uses_nothing_imports_nothing(suite: pytest.Pytester) -> None:
+def test_unused_plugin_imports_no_heavy_dependencies(suite: pytest.Pytester) -> None:
     suite.makepyfile(
         """
         import sys
@@ -335,7 +337,7 @@ def test_a_suite_that_uses_nothing_imports_nothing(suite: pytest.Pytester) -> No
     suite.runpytest_subprocess("-q").assert_outcomes(passed=1)
 
 
-def test_a_misspelt_setting_is_named(suite: pytest.Pytester) -> None:
+def test_misspelt_mark_setting_is_reported(suite: pytest.Pytester) -> None:
     suite.makepyfile(
         """
         import pytest
@@ -354,7 +356,7 @@ def test_a_misspelt_setting_is_named(suite: pytest.Pytester) -> None:
     result.stdout.fnmatch_lines(["*validator*known*", "*automin*known*automine*"])
 
 
-def test_a_mark_names_another_place_to_fork_than_the_ini_file(
+def test_mark_overrides_fork_settings_of_the_ini_file(
     suite: pytest.Pytester, monkeypatch: pytest.MonkeyPatch, origin: InProcessChain
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(suite.path))

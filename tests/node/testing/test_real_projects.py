@@ -223,7 +223,7 @@ def test_the_virtual_clock_gives_the_same_blocks_in_any_order_and_with_pauses(
 
 @pytest.mark.system
 @pytest.mark.qbft(validators=4, hardfork="osaka")
-def test_the_same_scenarios_pass_on_four_validators(root, qbft_network):
+def test_real_project_scenarios_pass_on_four_validators(root, qbft_network):
     network = qbft_network
     network.project = Project(root, network.sources)
     uniswap_swap(network, lambda: None)

@@ -54,7 +54,7 @@ def test_a_virtual_clock_ignores_the_wall_clock_even_after_a_reset(wall):
         lambda chain, start: chain.request("evm_setNextBlockTimestamp", start + 50),
     ],
 )
-def test_the_default_clock_stops_once_a_test_moves_it(project_chain, wall, move):
+def test_default_clock_freezes_after_a_test_sets_the_time(project_chain, wall, move):
     start = mined_at(project_chain)
     with project_chain.isolated():
         wall.now += 1_000
@@ -67,7 +67,7 @@ def test_the_default_clock_stops_once_a_test_moves_it(project_chain, wall, move)
 
 
 @with_settings({"clock": "wall"})
-def test_the_wall_clock_keeps_running_after_an_increase(project_chain, wall):
+def test_wall_clock_keeps_running_after_increase_time(project_chain, wall):
     project_chain.increase_time(50)
     wall.now += 1_000
     assert mined_at(project_chain) == wall.now + 50
@@ -123,7 +123,7 @@ def test_gas_is_estimated_at_the_real_base_fee(project_chain, make):
         assert int(receipt["effectiveGasPrice"], 16) > 0
 
 
-def test_a_free_transaction_that_needs_a_base_fee_names_the_cause(project_chain, make):
+def test_gasless_transaction_needing_a_base_fee_reports_the_cause(project_chain, make):
     box = make(NEEDS_BASE_FEE, function("go"))
     project_chain.request("evm_setAutomine", False)
     with pytest.raises(DevChainError, match="base fee of zero"):
@@ -156,13 +156,13 @@ def latest_base_fee(chain):
     return int(block["baseFeePerGas"], 16)
 
 
-def test_a_base_fee_of_zero_stays_zero_in_skipped_blocks(tmp_path):
+def test_zero_base_fee_stays_zero_in_bulk_mined_blocks(tmp_path):
     assert fill_a_block_at_base_fee_zero(tmp_path, 2_000) == 0
     with DevChain(tmp_path, directory=tmp_path) as chain:
         assert latest_base_fee(chain) == 0
 
 
-def test_skipped_blocks_of_an_older_journal_keep_their_base_fee(tmp_path):
+def test_bulk_mined_blocks_in_old_journal_keep_their_base_fee(tmp_path):
     """Earlier releases skipped directly after a full block, which raised the fee. The
     blocks that follow in such a journal depend on those headers.
     """

@@ -35,7 +35,7 @@ on_both_executors = with_settings({}, {"executor": "pyevm"})
 
 
 @with_settings({}, {"executor": "pyevm"}, {"hardfork": "osaka"}, {"gas_limit": 10**6})
-def test_an_inner_call_whose_failure_is_caught_has_enough_gas(make):
+def test_gas_estimate_covers_inner_call_whose_failure_would_be_caught(make):
     worker = make(FILLS_TEN_SLOTS)
     relay = make(CALLS_ITS_ARGUMENT, function("relay", "address", "bool"))
     assert relay.relay(worker, gas=60_000) is False
@@ -62,7 +62,7 @@ def test_without_automine_transactions_have_enough_gas_and_share_a_block(
 
 @on_both_executors
 @pytest.mark.parametrize("wei", [0, 5, 10**18])
-def test_any_address_sends_without_a_change_of_its_balance(project_chain, make, wei):
+def test_unfunded_address_can_send_without_paying_for_gas(project_chain, make, wei):
     chain = project_chain
     box = make(returning("3331"), function("held", "", "uint256", "payable"))
     for sender in (POOR, make(STOP)):
@@ -94,7 +94,7 @@ def test_a_contract_sees_the_senders_balance_without_the_prepaid_gas(
 
 
 @with_settings({"base_fee": 50 * 10**9})
-def test_clients_that_sign_can_send_after_a_free_transaction(project_chain, make):
+def test_locally_signed_transaction_works_after_a_gasless_one(project_chain, make):
     box = make(STOP, function("go"))
     box.go(sender=POOR)
     me = project_chain.accounts[1]
@@ -116,7 +116,7 @@ def test_the_receipt_has_the_gas_and_the_fee(project_chain, make):
     assert box.go.transact(sender=me).fee == 0
 
 
-def test_views_see_the_time_that_was_set(project_chain, make):
+def test_view_functions_see_the_timestamp_that_was_set(project_chain, make):
     chain = project_chain
     now = function("now", "", "uint256", "view")
     clock = make(returning("42"), now, function("stamp", "", "uint256"))
@@ -130,7 +130,7 @@ def test_views_see_the_time_that_was_set(project_chain, make):
     assert clock.now() == clock.stamp.call() == clock.stamp() == clock.now() == then
 
 
-def test_a_dry_run_is_in_the_block_that_the_transaction_will_be_in(make):
+def test_dry_run_sees_the_same_block_number_as_the_transaction(make):
     box = make(returning("43"), function("height", "", "uint256"))
     assert box.height.call() == box.height()
 
@@ -146,7 +146,9 @@ def test_a_dry_run_is_in_the_block_that_the_transaction_will_be_in(make):
         ("5f5ffd", ""),
     ],
 )
-def test_reverts_covers_every_way_to_fail(project_chain, make, code, reason):
+def test_reverts_helper_catches_failures_of_calls_and_transactions(
+    project_chain, make, code, reason
+):
     stop = make(code, function("go"))
     go = stop.w3.functions.go()
     attempts = [
@@ -164,7 +166,7 @@ def test_reverts_covers_every_way_to_fail(project_chain, make, code, reason):
             attempt()
 
 
-def test_a_panic_is_expected_by_its_code(project_chain, make):
+def test_reverts_helper_matches_a_panic_by_its_code(project_chain, make):
     box = make(REVERT_WITH_CALLDATA, function("Panic", "uint256"))
     for expected in [(0x11,), ("Panic", 0x11), ("arithmetic underflow or overflow",)]:
         with project_chain.reverts(*expected):
@@ -177,7 +179,7 @@ def test_a_panic_is_expected_by_its_code(project_chain, make):
         box.Panic(0x11)
 
 
-def test_the_error_of_a_contract_that_no_test_deployed_is_decoded(
+def test_custom_error_of_unregistered_contract_is_decoded(
     project_chain, make, tmp_path
 ):
     kinds = "address who, bytes2 code"
@@ -218,7 +220,7 @@ def test_deploy_obeys_a_gas_limit(project_chain, tmp_path):
 
 
 @with_settings({"hardfork": "prague"}, {"hardfork": "prague", "executor": "pyevm"})
-def test_what_a_later_fork_has_is_reported_with_the_flag(project_chain, make):
+def test_use_of_later_hardfork_feature_suggests_the_hardfork_flag(project_chain, make):
     bits = make(returning("60011e"), function("zeros", "", "uint256"))
     for attempt in (bits.zeros, bits.zeros.call, lambda: bits.zeros(gas=99_000)):
         with pytest.raises(Reverted, match=r"CLZ.*--hardfork osaka"):
@@ -233,7 +235,7 @@ def test_what_a_later_fork_has_is_reported_with_the_flag(project_chain, make):
 
 
 @pytest.mark.parametrize("executor", ["auto", "pyevm"])
-def test_a_holder_without_ether_sends_on_a_fork(
+def test_account_without_ether_can_send_on_a_fork(
     project_chain, make, tmp_path, executor
 ):
     box = make("60015f54015f55" + returning("5f54"), function("add", "", "uint256"))

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from chandlery.node.devchain.sources.interfaces import AbiEntry
 from chandlery.node.devchain.sources.vyper import interface_only
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.testing.abi import struct_of
+from chandlery.node.testing.abi import make_struct
 from chandlery.node.testing.comparable import Bytes, HexString, Integer
 from chandlery.testing import ArgumentError, Contract
 from tests.node.testing.handmade import (
@@ -65,7 +65,9 @@ TYPES = st.recursive(
 @pytest.mark.slow
 @given(st.data())
 @settings(max_examples=150, suppress_health_check=list(HealthCheck))
-def test_random_values_come_back_equal_from_everywhere(project_chain, data):
+def test_random_abi_values_round_trip_through_calls_events_and_errors(
+    project_chain, data
+):
     chain = project_chain
     parts = data.draw(st.lists(st.tuples(NAMES, TYPES), min_size=1, max_size=3))
     kind, strategy = tuple_of(parts)
@@ -75,7 +77,7 @@ def test_random_values_come_back_equal_from_everywhere(project_chain, data):
     made = interface_only("Echo", tuple(abi))
     chain.sources.add([made])
     echo, failing = (Contract(chain, f"0x{n * 40}", made) for n in "78")
-    code = logging(AbiEntry.of(abi[1]).signature) + ECHO
+    code = logging(AbiEntry.from_json(abi[1]).signature) + ECHO
     chain.request("anvil_setCode", echo, f"0x{code}")
     chain.request("anvil_setCode", failing, f"0x{REVERT_WITH_CALLDATA}")
 
@@ -104,7 +106,7 @@ def test_an_address_equals_and_hashes_like_its_account_or_contract(project_chain
     assert pickle.loads(pickle.dumps(found)) == copy.copy(vault) == vault
 
 
-def test_a_string_stays_text_whatever_it_looks_like(make):
+def test_string_result_that_looks_like_an_address_stays_a_string(make):
     echo = make(ECHO, function("text", "string", "string", "pure"))
     assert type(echo.text(LOWER)) is str
     assert echo.text(LOWER) == LOWER
@@ -127,7 +129,7 @@ def test_structs_and_named_results_are_read_by_name_and_position(project_chain, 
         found.missing  # noqa: B018
 
 
-def test_overloaded_events_are_found_together_and_by_signature(make):
+def test_overloaded_events_are_listed_by_name_or_by_signature(make):
     one, two = "Paused(uint256)", "Paused(uint256,uint256)"
     desk = make(
         logging(one) + logging(two),
@@ -141,7 +143,7 @@ def test_overloaded_events_are_found_together_and_by_signature(make):
     assert [(event[0], event._1) for event in desk.events[two]] == [(1, 2)]
 
 
-def test_anonymous_events_are_kept_and_never_guessed(make):
+def test_anonymous_event_is_decoded_only_if_unambiguous(make):
     go, note = function("go", "uint256"), item("event", "Note", "uint256 n")
     code = logging() + logging("Note(uint256)")
     quiet = item("event", "Quiet", "uint256 n", anonymous=True)
@@ -154,7 +156,7 @@ def test_anonymous_events_are_kept_and_never_guessed(make):
         twins.events.Quiet  # noqa: B018
 
 
-def test_indexed_fields_equal_what_was_logged(project_chain, make):
+def test_indexed_event_fields_compare_equal_to_original_values(project_chain, make):
     topic, name = keccak256(b"Named(address,string)").hex(), keccak256(b"Ann").hex()
     event = item("event", "Named", "address indexed who, string indexed name")
     desk = make(f"7f{name}337f{topic}5f5fa3", function("go"), event)
@@ -164,7 +166,7 @@ def test_indexed_fields_equal_what_was_logged(project_chain, make):
     assert desk.events.Named[0].name.hex() == name
 
 
-def test_a_contract_may_call_its_parameters_like_our_keywords(
+def test_abi_parameters_may_be_named_sender_value_or_self(
     project_chain, make, tmp_path
 ):
     kinds = "address sender, uint256 value, uint256 self"
@@ -186,7 +188,7 @@ def test_a_contract_may_call_its_parameters_like_our_keywords(
     assert b"Gold".hex() in sent["input"]
 
 
-def test_functions_with_private_or_taken_names_can_be_called(make):
+def test_functions_with_underscore_or_reserved_names_can_be_called(make):
     names = ("_name", "abi")
     seven = make(returning("6007"), *(function(n, "", "uint8", "view") for n in names))
     assert seven._name() == seven["abi"]() == 7
@@ -210,7 +212,7 @@ def test_functions_with_private_or_taken_names_can_be_called(make):
         ("uint8[][]", [[1], [2, 300]], r"x\[1\]\[1\]"),
     ],
 )
-def test_a_wrong_argument_is_named_with_its_cause(make, kind, value, cause):
+def test_invalid_argument_error_names_the_argument_and_cause(make, kind, value, cause):
     with pytest.raises(ArgumentError, match=cause) as caught:
         make(STOP, function("f", f"{kind} x")).f(value)
     assert "argument x" in str(caught.value)
@@ -230,7 +232,7 @@ def test_a_wrong_argument_is_named_with_its_cause(make, kind, value, cause):
         ((1,), {"sender": "me"}, "not an address"),
     ],
 )
-def test_functions_and_constructors_ignore_nothing(
+def test_functions_and_constructors_reject_unexpected_arguments(
     project_chain, make, tmp_path, arguments, named, cause
 ):
     f = make(STOP, function("f", "uint8 x")).f
@@ -251,7 +253,7 @@ def test_an_overload_is_chosen_by_type_and_never_guessed(project_chain, make):
         echo["f(bool)"]
 
 
-def test_a_getter_that_was_not_called_is_not_a_value(make):
+def test_using_an_uncalled_getter_as_a_value_raises_type_error(make):
     vault = make(returning("5f"), function("paused", "", "bool", "view"))
     with pytest.raises(TypeError, match="call it"):
         assert vault.paused
@@ -259,22 +261,22 @@ def test_a_getter_that_was_not_called_is_not_a_value(make):
         assert vault.paused != 0
 
 
-def test_slices_and_remainders_compare_like_the_whole_value():
+def test_byte_slices_and_remainders_compare_equal_to_string_forms():
     output = Bytes.fromhex("08c379a000ff")
     assert output[:4] == "0x08c379a0"
     assert (output[4:], output[-1]) == (b"\0\xff", 255)
     assert Integer(25 * 10**17) % 10**18 == "0.5 ether"
 
 
-def test_a_transaction_hash_lets_a_matcher_decide():
+def test_transaction_hash_compares_equal_to_mock_any():
     digest = HexString("0x12ab")
     assert (digest == ANY, digest != ANY) == (True, False)
     assert digest == b"\x12\xab"
     assert digest not in (None, "text", 0x12AB)
 
 
-def test_a_struct_can_be_searched_for_text_that_begins_with_a_digit():
-    order = struct_of(("price", "title"), (Integer(10**18), "3 candles"))
+def test_struct_membership_test_accepts_text_starting_with_a_digit():
+    order = make_struct(("price", "title"), (Integer(10**18), "3 candles"))
     assert "3 candles" in order
     assert "4 candles" not in order
     assert "1 ether" in order

@@ -48,7 +48,7 @@ def client_of(chain: InProcessChain, signer: AccountSigner) -> Web3:
     return client
 
 
-def test_threads_and_clients_get_a_nonce_each(
+def test_concurrent_threads_and_clients_get_distinct_nonces(
     chain: InProcessChain, signer: AccountSigner
 ) -> None:
     clients = [client_of(chain, signer) for _ in range(2)]
@@ -61,7 +61,7 @@ def test_threads_and_clients_get_a_nonce_each(
     assert sorted(transaction["nonce"] for transaction in found) == list(range(12))
 
 
-async def test_tasks_get_a_nonce_each_and_a_refusal_leaves_no_gap(
+async def test_async_tasks_get_consecutive_nonces_despite_a_rejected_send(
     chain: InProcessChain, signer: AccountSigner
 ) -> None:
     url = chain.serve()
@@ -83,7 +83,7 @@ async def test_tasks_get_a_nonce_each_and_a_refusal_leaves_no_gap(
     await client.provider.disconnect()
 
 
-def test_the_accounts_of_the_node_are_left_to_it(
+def test_node_managed_accounts_are_signed_by_the_node(
     chain: InProcessChain, signer: AccountSigner
 ) -> None:
     client = client_of(chain, signer)

@@ -145,7 +145,7 @@ class Loopback:
             settings, key, genesis or self.genesis, folder, None, invited, revoked
         )
         node = TestNode(mesh, key)
-        mesh.admit([validator.address for validator in self.keys])
+        mesh.set_allowed_validators([validator.address for validator in self.keys])
         await mesh.start(node.inbox)
         self.nodes.append(node)
         return node

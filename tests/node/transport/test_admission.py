@@ -18,8 +18,8 @@ from chandlery.node.transport.admission import (
     FollowerSlots,
     PeerAdmission,
 )
-from chandlery.node.transport.limits import MAX_STRANGERS
-from chandlery.node.transport.rate_limits import BAN_MS, MAX_SCORE
+from chandlery.node.transport.limits import MAX_TRACKED_ADDRESSES
+from chandlery.node.transport.rate_limits import BAN_DURATION_MS, BAN_SCORE
 from chandlery.node.transport.settings import DialTarget, MeshSettings
 from tests.node.transport.loopback import (
     KEYS,
@@ -33,7 +33,7 @@ from tests.node.transport.loopback import (
 A, B, C, D = (Address(bytes([n]) * 20) for n in range(1, 5))
 
 
-def test_members_and_observers_may_connect_and_nobody_else() -> None:
+def test_only_members_and_observers_may_connect() -> None:
     admission = PeerAdmission([D])
     assert not admission.may_connect(A)
     admission.set_members([A, B])
@@ -42,7 +42,7 @@ def test_members_and_observers_may_connect_and_nobody_else() -> None:
     assert not admission.may_connect(C)
 
 
-def test_a_removed_member_is_neither_dialled_nor_let_in_until_it_returns() -> None:
+def test_removed_member_is_neither_dialled_nor_accepted_until_readded() -> None:
     admission = PeerAdmission([])
     admission.set_members([A, B])
     admission.set_members([A])
@@ -53,7 +53,7 @@ def test_a_removed_member_is_neither_dialled_nor_let_in_until_it_returns() -> No
     assert admission.may_dial(B)
 
 
-def test_an_open_network_admits_anybody_but_dials_no_removed_member() -> None:
+def test_open_network_accepts_any_peer_but_dials_no_removed_member() -> None:
     admission = PeerAdmission([], is_open=True)
     admission.set_members([A, B])
     admission.set_members([A])
@@ -63,34 +63,36 @@ def test_an_open_network_admits_anybody_but_dials_no_removed_member() -> None:
     assert (admission.is_known(A), admission.is_known(C)) == (True, False)
 
 
-def test_strangers_make_nobody_forget_the_ban_of_a_member() -> None:
+def test_bans_of_unknown_peers_do_not_evict_a_member_ban() -> None:
     admission = PeerAdmission([], is_open=True)
     admission.set_members([A])
-    assert admission.penalize(A, MAX_SCORE, 0)
-    strangers = [Address(n.to_bytes(20, "big")) for n in range(MAX_STRANGERS + 10)]
-    assert all(admission.penalize(stranger, MAX_SCORE, 0) for stranger in strangers)
-    assert admission.ban_left_ms(A, 0) == BAN_MS
-    remembered = sum(admission.ban_left_ms(one, 0) > 0 for one in strangers)
-    assert remembered == MAX_STRANGERS - 1
+    assert admission.penalize(A, BAN_SCORE, 0)
+    strangers = [
+        Address(n.to_bytes(20, "big")) for n in range(MAX_TRACKED_ADDRESSES + 10)
+    ]
+    assert all(admission.penalize(stranger, BAN_SCORE, 0) for stranger in strangers)
+    assert admission.ban_remaining_ms(A, 0) == BAN_DURATION_MS
+    remembered = sum(admission.ban_remaining_ms(one, 0) > 0 for one in strangers)
+    assert remembered == MAX_TRACKED_ADDRESSES - 1
 
 
-def test_misbehaviour_adds_up_to_a_timed_ban() -> None:
+def test_accumulated_penalties_lead_to_a_temporary_ban() -> None:
     admission = PeerAdmission([])
-    assert not admission.penalize(A, MAX_SCORE - 1, 0)
-    assert admission.ban_left_ms(A, 0) == 0
+    assert not admission.penalize(A, BAN_SCORE - 1, 0)
+    assert admission.ban_remaining_ms(A, 0) == 0
     assert admission.penalize(A, 1, 0)
-    assert admission.ban_left_ms(A, 0) == BAN_MS
-    assert admission.ban_left_ms(B, 0) == 0
-    assert admission.ban_left_ms(A, BAN_MS - 1) == 1
-    assert admission.ban_left_ms(A, BAN_MS) == 0
-    assert not admission.penalize(A, 1, BAN_MS)
+    assert admission.ban_remaining_ms(A, 0) == BAN_DURATION_MS
+    assert admission.ban_remaining_ms(B, 0) == 0
+    assert admission.ban_remaining_ms(A, BAN_DURATION_MS - 1) == 1
+    assert admission.ban_remaining_ms(A, BAN_DURATION_MS) == 0
+    assert not admission.penalize(A, 1, BAN_DURATION_MS)
 
 
-def test_time_forgives() -> None:
+def test_peer_penalty_score_decays_over_time() -> None:
     admission = PeerAdmission([])
     for at_ms in range(0, 1_000_000, 10_000):
         assert not admission.penalize(A, 10, at_ms)
-    assert admission.penalize(A, MAX_SCORE, 2_000_000)
+    assert admission.penalize(A, BAN_SCORE, 2_000_000)
 
 
 # Peers are found after they move, and followers find slots without loading validators.
@@ -105,15 +107,17 @@ def tell(node: TestNode, network: Loopback, *others: tuple[PrivateKey, int]) -> 
     for key, port in others:
         place = f"127.0.0.1:{port}"
         record = sign_record(key, domain, RecordKind.PEERS, at_ms // 10**6, place)
-        node.mesh.book.note(record, None, 0)
-    node.mesh.book.on_change()
+        node.mesh.address_book.add_record(record, None, 0)
+    node.mesh.address_book.on_change()
 
 
 def links(node: TestNode) -> list[PeerInfo]:
     return list(node.mesh.peers())
 
 
-async def test_a_validator_that_moved_is_dialled_where_it_says(tmp_path: Path) -> None:
+async def test_moved_validator_is_dialled_at_its_announced_address(
+    tmp_path: Path,
+) -> None:
     async with loopback(tmp_path) as network:
         low = await network.start(KEYS[0])
         high = await network.start(KEYS[1], dial=[low])
@@ -126,7 +130,9 @@ async def test_a_validator_that_moved_is_dialled_where_it_says(tmp_path: Path) -
         await high.inbox.until(lambda: high.sees(moved))
 
 
-async def test_a_member_that_nobody_listed_is_dialled(tmp_path: Path) -> None:
+async def test_announced_member_is_dialled_without_being_configured(
+    tmp_path: Path,
+) -> None:
     async with loopback(tmp_path) as network:
         one, other = await network.start(KEYS[0]), await network.start(KEYS[1])
         tell(one, network, (KEYS[1], other.mesh.port))
@@ -137,7 +143,7 @@ def open_to_all(network: Loopback) -> None:
     network.genesis = genesis_of(network.keys, is_open=True)
 
 
-async def test_who_finds_a_node_full_goes_where_it_is_sent(
+async def test_full_node_redirects_new_followers_to_other_peers(
     tmp_path: Path, logged: LogWatch
 ) -> None:
     async with loopback(tmp_path, KEYS[:2]) as network:
@@ -167,7 +173,7 @@ class Follower:
         self.book, admission = AddressBook(), PeerAdmission([], is_open=True)
         admission.set_members([VALIDATOR.address])
         line = f"0x{VALIDATOR.address.hex()}@10.0.0.1:1"
-        settings = MeshSettings.of(P2pConfig(peers=(line,)), OWN)
+        settings = MeshSettings.from_config(P2pConfig(peers=(line,)), OWN)
         self.slots = FollowerSlots(OWN, settings, admission, self.book, self.links, 1.0)
 
     def hear(self, *keys: PrivateKey) -> None:
@@ -176,72 +182,76 @@ class Follower:
         for key in keys:
             at_ms, place = time.time_ns() // 10**6, f"10.0.0.{key.address[0]}:1"
             record = sign_record(key, domain, RecordKind.PEERS, at_ms, place)
-            self.book.note(record, None, 0)
+            self.book.add_record(record, None, 0)
 
     def connect(self, key: PrivateKey, inbound: bool = False) -> None:
         self.links[key.address] = SimpleNamespace(inbound=inbound)
 
     def spares_validator(self, now_s: float) -> bool:
-        return self.slots.spares(VALIDATOR.address, now_s)
+        return self.slots.is_dial_unneeded(VALIDATOR.address, now_s)
 
 
 OWN = KEYS[-1].address
 
 
-def test_a_follower_prefers_others_that_bring_news() -> None:
+def test_follower_avoids_validators_while_followers_supply_new_blocks() -> None:
     node = Follower()
     assert not node.spares_validator(0)  # It knows no other node.
     node.hear(*FOLLOWERS[:3])
     assert node.spares_validator(0)
-    assert not node.spares_validator(limits.PREFER_S)
-    chosen = {node.slots.next_server(0), node.slots.next_server(0)}
+    assert not node.spares_validator(limits.PREFER_FOLLOWERS_S)
+    chosen = {node.slots.next_extra_target(0), node.slots.next_extra_target(0)}
     assert len({target and target.address for target in chosen}) == MIN_OUTBOUND
-    assert node.slots.next_server(0) is None
+    assert node.slots.next_extra_target(0) is None
     for target in chosen:
         assert target
         node.links[target.address] = SimpleNamespace(inbound=False)
     node.slots.on_height(7, 10)
-    assert node.spares_validator(10 + limits.STALE_S - 1)
+    assert node.spares_validator(10 + limits.STALE_PEERS_AFTER_S - 1)
     # The other followers may have lost their own connections.
-    assert not node.spares_validator(10 + limits.STALE_S)
+    assert not node.spares_validator(10 + limits.STALE_PEERS_AFTER_S)
     node.slots.on_height(7, 30)
     assert not node.spares_validator(30)
 
 
-def test_who_came_in_is_no_source_of_blocks() -> None:
+def test_inbound_peers_do_not_count_as_block_sources() -> None:
     node = Follower()
     node.hear(*FOLLOWERS[:3])
     for key in FOLLOWERS[:2]:
         node.connect(key, inbound=True)
     node.slots.on_height(7, 10)
     assert not node.spares_validator(10)
-    target = node.slots.next_server(10)
+    target = node.slots.next_extra_target(10)
     assert target
     assert target.address == FOLLOWERS[2].address
 
 
-def test_a_follower_that_is_alone_dials_any_validator() -> None:
+def test_isolated_follower_dials_a_validator() -> None:
     node = Follower()
     node.hear(VALIDATOR)
-    assert node.slots.next_server(0) is None
-    target = node.slots.next_server(limits.ISOLATED_S + 1)
+    assert node.slots.next_extra_target(0) is None
+    target = node.slots.next_extra_target(limits.ISOLATED_AFTER_S + 1)
     assert target
     assert target.endpoint == f"10.0.0.{VALIDATOR.address[0]}:1"
-    node.slots.on_ended(target)
-    assert node.slots.next_server(limits.ISOLATED_S + 2) is None
-    assert node.slots.next_server(limits.BACKOFF_FULL_S + limits.ISOLATED_S + 2)
+    node.slots.on_dial_ended(target)
+    assert node.slots.next_extra_target(limits.ISOLATED_AFTER_S + 2) is None
+    assert node.slots.next_extra_target(
+        limits.BACKOFF_PEER_FULL_S + limits.ISOLATED_AFTER_S + 2
+    )
 
 
-def test_nobody_is_sent_to_this_machine_from_another() -> None:
+def test_redirect_to_loopback_address_from_remote_peer_is_ignored() -> None:
     node, asked = Follower(), DialTarget(VALIDATOR.address, "10.0.0.1", 1)
     lines = [f"0x{key.address.hex()}@127.0.0.1:1" for key in FOLLOWERS]
-    node.slots.on_offers(asked, [*lines, "nonsense", f"0x{OWN.hex()}@10.0.0.9:1"])
-    assert node.slots.next_server(0) is None
-    node.slots.on_offers(asked, [f"0x{FOLLOWERS[0].address.hex()}@10.0.0.9:1"])
-    assert node.slots.next_server(0)
+    node.slots.on_suggested_peers(
+        asked, [*lines, "nonsense", f"0x{OWN.hex()}@10.0.0.9:1"]
+    )
+    assert node.slots.next_extra_target(0) is None
+    node.slots.on_suggested_peers(asked, [f"0x{FOLLOWERS[0].address.hex()}@10.0.0.9:1"])
+    assert node.slots.next_extra_target(0)
 
 
-async def test_an_invited_follower_leaves_room_for_members(
+async def test_invited_followers_cannot_take_slots_reserved_for_members(
     tmp_path: Path, logged: LogWatch
 ) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
@@ -257,16 +267,16 @@ async def test_an_invited_follower_leaves_room_for_members(
         assert not node.sees(second)
 
 
-def test_news_is_stale_by_the_block_time_that_validators_chose() -> None:
+def test_stale_head_threshold_scales_with_configured_block_period() -> None:
     node = Follower()
     node.hear(*FOLLOWERS[:3])
     for key in FOLLOWERS[:2]:
         node.connect(key)
     node.slots.on_height(7, 0)
-    assert not node.spares_validator(limits.STALE_S)
-    period_ms = int(1_000 * limits.STALE_S)
-    node.slots.use_settings(ConsensusConfig(empty_block_period_ms=period_ms))
-    assert node.spares_validator(3 * limits.STALE_S - 1)
-    assert not node.spares_validator(3 * limits.STALE_S)
-    node.slots.use_settings(ConsensusConfig())
-    assert not node.spares_validator(limits.STALE_S)
+    assert not node.spares_validator(limits.STALE_PEERS_AFTER_S)
+    period_ms = int(1_000 * limits.STALE_PEERS_AFTER_S)
+    node.slots.apply_settings(ConsensusConfig(empty_block_period_ms=period_ms))
+    assert node.spares_validator(3 * limits.STALE_PEERS_AFTER_S - 1)
+    assert not node.spares_validator(3 * limits.STALE_PEERS_AFTER_S)
+    node.slots.apply_settings(ConsensusConfig())
+    assert not node.spares_validator(limits.STALE_PEERS_AFTER_S)

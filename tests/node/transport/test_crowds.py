@@ -19,7 +19,7 @@ from chandlery.node.transport.admission import (
     FollowerSlots,
     PeerAdmission,
 )
-from chandlery.node.transport.handshake import Full
+from chandlery.node.transport.handshake import PeerLimitReached
 from chandlery.node.transport.settings import DialTarget, MeshSettings
 
 VALIDATORS, FOLLOWERS, BOUND = 4, 200, 16
@@ -77,7 +77,7 @@ class Node:
         self.endpoint = f"10.0.0.{address[-1]}:{1 + address[-2]}"
         lines = (f"0x{a.hex()}@10.0.0.{a[-1]}:1" for a in crowd.validators)
         config = P2pConfig(peers=tuple(lines), max_followers=BOUND)
-        settings = MeshSettings.of(config, address)
+        settings = MeshSettings.from_config(config, address)
         rest = admission, self.book, self.links, 1.0
         self.slots = FollowerSlots(address, settings, *rest)
         self.targets = settings.targets
@@ -93,22 +93,22 @@ class Node:
         """Simulate one second of the dialer's work."""
         for target in self.targets:
             is_due = now_s >= self.rests_until_s[target.address]
-            is_wanted = not self.slots.spares(target.address, now_s)
+            is_wanted = not self.slots.is_dial_unneeded(target.address, now_s)
             if target.address not in self.links and is_due and is_wanted:
                 self.dial(target, now_s)
         for _ in range(MIN_OUTBOUND):
-            server = self.slots.next_server(now_s)
+            server = self.slots.next_extra_target(now_s)
             if server is not None:
                 self.dial(server, now_s)
-                self.slots.on_ended(server)
+                self.slots.on_dial_ended(server)
 
     def dial(self, target: DialTarget, now_s: float) -> None:
         other = self.crowd.nodes[target.address]
         try:
-            other.slots.validate(self.address, self.slots.has_source, now_s)
-        except Full as full:
-            self.slots.on_offers(target, list(full.others))
-            self.rests_until_s[target.address] = now_s + limits.BACKOFF_FULL_S
+            other.slots.reserve_slot(self.address, self.slots.has_upstream, now_s)
+        except PeerLimitReached as full:
+            self.slots.on_suggested_peers(target, list(full.others))
+            self.rests_until_s[target.address] = now_s + limits.BACKOFF_PEER_FULL_S
             return
         self.links[other.address] = SimpleNamespace(inbound=False)
         other.links[self.address] = SimpleNamespace(inbound=True)
@@ -119,7 +119,7 @@ class Node:
 @pytest.mark.parametrize(
     "unreachable", [0.5, pytest.param(0.0, marks=pytest.mark.long)]
 )
-def test_each_of_four_validators_serves_sixteen_of_two_hundred(
+def test_two_hundred_followers_connect_with_sixteen_per_validator(
     unreachable: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(

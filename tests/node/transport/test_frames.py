@@ -30,9 +30,9 @@ from chandlery.node.consensus.messages import (
 )
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.gossip.messages import (
-    MAX_BARE_BYTES,
     MAX_BATCH_TRANSACTIONS,
-    MAX_BLOCKS_PER_ANSWER,
+    MAX_BLOCKS_PER_RESPONSE,
+    MAX_STRIPPED_MESSAGE_BYTES,
     MAX_WAIT_MS,
     BlockByDigest,
     Blocks,
@@ -55,20 +55,20 @@ from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.frames import (
-    FIELDS,
+    FIELD_COUNTS,
     MAX_NUMBER,
-    READ_BYTES,
+    READ_CHUNK_BYTES,
     ConsensusDecoder,
-    ConsensusIntake,
     FrameError,
     FrameKind,
-    Reader,
+    MsgpackReader,
+    PeerConsensusDecoder,
     decode,
     encode,
 )
 from chandlery.node.transport.limits import MAX_FRAME_BYTES, MAX_FRAMES_PER_MESSAGE
 from chandlery.node.transport.rate_limits import (
-    COLLECTION_COST,
+    COLLECT_SIGNATURES_COST,
     REQUEST_COST,
     VOTE_COST,
 )
@@ -92,7 +92,7 @@ MESSAGES: list[WireMessage] = [
     Transactions(2, (b"raw",)),
     Status(0, DIGEST, 0),
     Status(MAX_NUMBER, DIGEST, 20_000, has_log=False),
-    GetBlocks(3, 17, MAX_BLOCKS_PER_ANSWER),
+    GetBlocks(3, 17, MAX_BLOCKS_PER_RESPONSE),
     Blocks(3, ((b"block", b"certificate"), (b"", b""))),
     Blocks(3, ()),
     GetBlockByDigest(4, 17, DIGEST),
@@ -112,7 +112,7 @@ MESSAGES: list[WireMessage] = [
 
 def consensus() -> ConsensusDecoder:
     """Return the consensus decoder of a newly connected peer."""
-    return ConsensusIntake(KEY.address, DOMAIN, Secp256k1Verifier()).decode
+    return PeerConsensusDecoder(KEY.address, DOMAIN, Secp256k1Verifier()).decode
 
 
 def decoded(data: bytes) -> list[WireMessage]:
@@ -120,7 +120,7 @@ def decoded(data: bytes) -> list[WireMessage]:
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda m: type(m).__name__)
-def test_a_message_arrives_as_it_was_sent(message: WireMessage) -> None:
+def test_message_round_trips_through_frame_encoding(message: WireMessage) -> None:
     assert decoded(encode(message)) == [message]
 
 
@@ -131,14 +131,14 @@ def test_several_frames_share_one_websocket_message() -> None:
     assert sizes == [len(encode(message)) for message in MESSAGES]
 
 
-def test_a_vote_may_follow_a_status() -> None:
+def test_vote_frame_is_decoded_after_a_status_frame() -> None:
     status, vote = Status(7, DIGEST, 3), MESSAGES[0]
     found = list(decode(encode(status) + encode(vote), consensus()))
     assert [item.message for item in found] == [status, vote]
     assert [item.size for item in found] == [len(encode(status)), len(encode(vote))]
 
 
-def test_a_frame_counts_by_what_it_costs() -> None:
+def test_frame_rate_limit_cost_depends_on_message_type() -> None:
     costs = {
         type(item.message): item.cost
         for message in MESSAGES
@@ -148,12 +148,12 @@ def test_a_frame_counts_by_what_it_costs() -> None:
     assert [costs.pop(kind) for kind in votes] == [VOTE_COST] * 3
     questions = (GetTransactions, GetBlocks, GetBlockByDigest, GetSignatures)
     assert [costs.pop(kind) for kind in questions] == [REQUEST_COST] * 4
-    assert costs.pop(CollectSignatures) == COLLECTION_COST
+    assert costs.pop(CollectSignatures) == COLLECT_SIGNATURES_COST
     assert costs.pop(NodeRecords) == 3  # Each record may need a signature check.
     assert set(costs.values()) == {1}
 
 
-def test_frames_are_decoded_one_by_one() -> None:
+def test_frames_are_decoded_lazily() -> None:
     """Decoding is lazy, so a reader that stops early never parses the
     remaining frames.
     """
@@ -163,7 +163,7 @@ def test_frames_are_decoded_one_by_one() -> None:
         next(found)
 
 
-def test_every_kind_is_on_the_wire_under_its_fixed_number() -> None:
+def test_frame_kinds_have_fixed_wire_numbers() -> None:
     kinds = {msgpack.unpackb(encode(message))[0] for message in MESSAGES}
     assert sorted(kinds) == [kind.value for kind in FrameKind] == list(range(16))
     status = encode(Status(7, DIGEST, 3, has_log=False)).hex()
@@ -224,7 +224,7 @@ MALFORMED = {
     ),
     "count without items": (b"\x92\x01\xdc\x10\x00", "malformed msgpack"),
     "an observed message with more than itself": (
-        frame(FrameKind.SIGNATURES, 1, [bytes(MAX_BARE_BYTES + 1)]),
+        frame(FrameKind.SIGNATURES, 1, [bytes(MAX_STRIPPED_MESSAGE_BYTES + 1)]),
         "at most 2000 bytes",
     ),
     "large transaction": (
@@ -253,13 +253,13 @@ MALFORMED = {
 
 
 @pytest.mark.parametrize("name", list(MALFORMED))
-def test_what_is_no_frame_is_refused_with_the_reason(name: str) -> None:
+def test_malformed_frame_is_rejected_with_a_reason(name: str) -> None:
     data, reason = MALFORMED[name]
     with pytest.raises(FrameError, match=reason):
         decoded(data)
 
 
-def test_a_frame_cut_anywhere_is_refused() -> None:
+def test_truncated_frame_is_rejected() -> None:
     for message in MESSAGES[:4]:
         data = encode(message)
         for end in range(len(data)):
@@ -267,31 +267,33 @@ def test_a_frame_cut_anywhere_is_refused() -> None:
                 decoded(data[:end])
 
 
-def test_a_long_message_is_read_like_a_short_one() -> None:
+def test_frames_spanning_read_chunks_decode_correctly() -> None:
     """The frames straddle the boundaries of the chunks that the decoder copies."""
-    sizes = (1, READ_BYTES - 20, 50, 3 * READ_BYTES, 0, READ_BYTES)
+    sizes = (1, READ_CHUNK_BYTES - 20, 50, 3 * READ_CHUNK_BYTES, 0, READ_CHUNK_BYTES)
     messages = [BlockByDigest(size, b"\x91" * size) for size in sizes]
     data = b"".join(map(encode, messages))
     assert decoded(data) == messages
-    for end in (READ_BYTES + 30, 2 * READ_BYTES, len(data) - 1):
+    for end in (READ_CHUNK_BYTES + 30, 2 * READ_CHUNK_BYTES, len(data) - 1):
         with pytest.raises(FrameError):
             decoded(data[:end])
 
 
-def test_too_many_frames_at_once_are_refused() -> None:
+def test_too_many_frames_in_one_message_are_rejected() -> None:
     one = encode(Status(1, DIGEST, 0))
     assert len(decoded(one * MAX_FRAMES_PER_MESSAGE)) == MAX_FRAMES_PER_MESSAGE
     with pytest.raises(FrameError, match="frames at once"):
         decoded(one * (MAX_FRAMES_PER_MESSAGE + 1))
 
 
-def test_a_message_that_no_peer_would_take_is_not_sent() -> None:
+def test_encoding_an_oversized_message_raises_frame_error() -> None:
     with pytest.raises(FrameError, match="at most"):
         encode(BlockByDigest(1, bytes(MAX_FRAME_BYTES)))
 
 
 @pytest.mark.parametrize("filling", [b"\x90", b"\x91", b"\x80", b"\xc0"])
-def test_a_bomb_of_tiny_objects_takes_no_memory(filling: bytes) -> None:
+def test_frame_with_a_million_tiny_items_is_rejected_in_little_memory(
+    filling: bytes,
+) -> None:
     count = 1_000_000
     bomb = b"\x92\x01\xdd" + count.to_bytes(4, "big") + filling * count
     inner = b"\x92\x01\xdc\x10\x00" + filling * count
@@ -307,7 +309,7 @@ def test_a_bomb_of_tiny_objects_takes_no_memory(filling: bytes) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_random_bytes_are_a_frame_error_or_messages(data: bytes) -> None:
+def test_random_bytes_either_decode_or_raise_frame_error(data: bytes) -> None:
     try:
         messages = decoded(data)
     except FrameError:
@@ -316,7 +318,7 @@ def test_random_bytes_are_a_frame_error_or_messages(data: bytes) -> None:
 
 
 @given(st.data())
-def test_flipped_bytes_never_raise_anything_else(data: st.DataObject) -> None:
+def test_corrupted_frame_raises_only_frame_error(data: st.DataObject) -> None:
     good = bytearray(encode(data.draw(st.sampled_from(MESSAGES[:-3]))))
     at = data.draw(st.integers(0, len(good) - 1))
     good[at] ^= data.draw(st.integers(1, 255))
@@ -324,10 +326,10 @@ def test_flipped_bytes_never_raise_anything_else(data: st.DataObject) -> None:
         decoded(bytes(good))
 
 
-def test_the_reader_bounds_what_it_is_given() -> None:
+def test_reader_rejects_input_over_its_size_limit() -> None:
     with pytest.raises(FrameError, match="longer than 3 bytes"):
-        Reader(bytes(4), 3)
-    assert len(FIELDS) == len(FrameKind)
+        MsgpackReader(bytes(4), 3)
+    assert len(FIELD_COUNTS) == len(FrameKind)
 
 
 OTHER = PrivateKey(b"\x02" * 32)
@@ -341,9 +343,9 @@ class Counting:
         self.count = 0
         self._verifier = Secp256k1Verifier()
 
-    def recover(self, digest: Hash32, signature: bytes) -> Address:
+    def recover_senders(self, digest: Hash32, signature: bytes) -> Address:
         self.count += 1
-        return self._verifier.recover(digest, signature)
+        return self._verifier.recover_senders(digest, signature)
 
 
 def vote(height: int, key: PrivateKey = KEY) -> Message:
@@ -361,12 +363,14 @@ def proposal(hashes: int) -> Message:
     return sign_draft(ProposalDraft(Proposal(1, 0, block.digest), block), DOMAIN, KEY)
 
 
-def intake_of(verifier: Counting) -> ConsensusIntake:
-    return ConsensusIntake(KEY.address, DOMAIN, verifier)
+def intake_of(verifier: Counting) -> PeerConsensusDecoder:
+    return PeerConsensusDecoder(KEY.address, DOMAIN, verifier)
 
 
 @pytest.mark.parametrize("message", [vote(1), change(3), proposal(100)])
-def test_what_comes_again_is_known_by_its_bytes(message: Message) -> None:
+def test_repeated_message_is_cached_and_skips_signature_recovery(
+    message: Message,
+) -> None:
     verifier = Counting()
     intake, data = intake_of(verifier), encode_message(message)
     first, _ = intake.decode(data)
@@ -374,69 +378,69 @@ def test_what_comes_again_is_known_by_its_bytes(message: Message) -> None:
     again, cost = intake.decode(bytes(bytearray(data)))  # an equal but distinct object
     assert first == again == message
     assert verifier.count == recovered > 0
-    assert cost == rate_limits.REPEAT_COST
+    assert cost == rate_limits.DUPLICATE_MESSAGE_COST
 
 
-def test_another_signature_of_the_same_is_not_taken_for_it() -> None:
+def test_message_with_altered_signature_misses_the_cache() -> None:
     intake = intake_of(Counting())
     data = encode_message(vote(1))
     intake.decode(data)
     forged = data[:-1] + bytes([data[-1] ^ 1])  # the signature's last bit
     message, cost = intake.decode(forged)
     assert message.signed.author != KEY.address
-    assert cost == rate_limits.FOREIGN_COST
+    assert cost == rate_limits.RELAYED_MESSAGE_COST
 
 
-def test_malformed_bytes_are_refused_as_often_as_they_come() -> None:
+def test_malformed_message_is_rejected_every_time() -> None:
     intake = intake_of(Counting())
     for _ in range(2):
         with pytest.raises(MessageInvalid):
             intake.decode(b"\xc0")
 
 
-def test_a_message_counts_by_its_author_its_signatures_and_its_hashes() -> None:
+def test_message_cost_depends_on_author_signatures_and_hash_count() -> None:
     costs = [
         intake_of(Counting()).decode(encode_message(message))[1]
         for message in (vote(1), vote(1, OTHER), change(3), proposal(320))
     ]
-    own, foreign = rate_limits.VOTE_COST, rate_limits.FOREIGN_COST
+    own, foreign = rate_limits.VOTE_COST, rate_limits.RELAYED_MESSAGE_COST
     assert costs == [
         own,
         foreign,
         own + 3 * rate_limits.JUSTIFICATION_COST,
-        own + 320 // rate_limits.ITEMS_PER_COST,
+        own + 320 // rate_limits.ITEMS_PER_TOKEN,
     ]
     assert own < foreign
 
 
-def test_the_oldest_are_forgotten_when_there_are_too_many() -> None:
+def test_message_cache_evicts_oldest_entry_when_full() -> None:
     verifier = Counting()
     intake = intake_of(verifier)
-    votes = [encode_message(vote(n)) for n in range(limits.MAX_KEPT_MESSAGES + 1)]
+    votes = [encode_message(vote(n)) for n in range(limits.MAX_CACHED_MESSAGES + 1)]
     for data in votes:
         intake.decode(data)
     before = verifier.count
     for data in votes[1:]:
-        assert intake.decode(data)[1] == rate_limits.REPEAT_COST
+        assert intake.decode(data)[1] == rate_limits.DUPLICATE_MESSAGE_COST
     assert verifier.count == before
     assert intake.decode(votes[0])[1] == rate_limits.VOTE_COST
 
 
-def test_what_is_kept_is_bounded_in_bytes() -> None:
+def test_message_cache_is_bounded_in_bytes() -> None:
     intake = intake_of(Counting())
     large = [encode_message(proposal(6_000 + n)) for n in range(3)]  # 200 kB each
     for data in large:
         intake.decode(data)
     costs = [intake.decode(data)[1] for data in reversed(large)]
-    assert costs[:2] == [rate_limits.REPEAT_COST] * 2
+    assert costs[:2] == [rate_limits.DUPLICATE_MESSAGE_COST] * 2
     assert costs[2] > rate_limits.VOTE_COST
 
 
-def test_what_is_larger_than_all_the_room_pushes_nothing_out() -> None:
+def test_message_larger_than_the_cache_evicts_nothing() -> None:
     intake = intake_of(Counting())
     small, large = encode_message(vote(1)), encode_message(proposal(16_000))
-    assert len(large) > limits.MAX_KEPT_BYTES
+    assert len(large) > limits.MAX_CACHED_BYTES
     intake.decode(small)
     intake.decode(large)
-    assert intake.decode(small)[1] == rate_limits.REPEAT_COST
+    assert intake.decode(small)[1] == rate_limits.DUPLICATE_MESSAGE_COST
     assert intake.decode(large)[1] > rate_limits.VOTE_COST

@@ -6,7 +6,7 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from chandlery.node.chain.changes import SINCE_WIRE, Change
+from chandlery.node.chain.changes import MIN_WIRE_VERSION_BY_FORK, SettingsChange
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.validators import Secp256k1Verifier
@@ -15,28 +15,28 @@ from chandlery.node.gossip.messages import Unlinked
 from chandlery.node.primitives.types import Address, Hash32, Signature
 from chandlery.node.transport import dialer, listener
 from chandlery.node.transport.handshake import (
-    AGENT,
-    AGENT_OF,
-    NEWEST_WIRE,
+    LATEST_WIRE_VERSION,
+    USER_AGENT,
+    USER_AGENT_FORMAT,
     ChainIdentity,
     Challenge,
     ClientProof,
     HandshakeRefused,
     Hello,
-    ServerSide,
+    ServerHandshake,
+    advertised_wire_version,
+    answer_challenge,
     decode_challenge,
     decode_hello,
     decode_proof,
-    prove,
+    parse_wire_version,
     validate_identity,
-    wire_version_of,
-    wire_version_with,
 )
 from chandlery.node.transport.limits import NONCE_LIFETIME_MS
 from chandlery.node.transport.settings import DialTarget
 from tests.node.transport.loopback import KEYS, STATUS, genesis_of, loopback
 
-IDENTITY = ChainIdentity.of(genesis_of(KEYS[:2]))
+IDENTITY = ChainIdentity.from_genesis(genesis_of(KEYS[:2]))
 CLIENT, SERVER, OTHER = KEYS[:3]
 FINGERPRINT = b"\xfe" * 32
 VERIFIER = Secp256k1Verifier()
@@ -45,25 +45,27 @@ HELLO = Hello(IDENTITY, CLIENT.address, b"\x01" * 32)
 
 def server(
     identity: ChainIdentity = IDENTITY, fingerprint: bytes = FINGERPRINT
-) -> ServerSide:
-    return ServerSide(identity, SERVER, VERIFIER, fingerprint, b"secret" * 5)
+) -> ServerHandshake:
+    return ServerHandshake(identity, SERVER, VERIFIER, fingerprint, b"secret" * 5)
 
 
-def proof_for(side: ServerSide, at_ms: int = 0, hello: Hello = HELLO) -> ClientProof:
+def proof_for(
+    side: ServerHandshake, at_ms: int = 0, hello: Hello = HELLO
+) -> ClientProof:
     challenge = side.challenge(hello, at_ms)
-    return prove(hello, challenge, SERVER.address, CLIENT, VERIFIER)
+    return answer_challenge(hello, challenge, SERVER.address, CLIENT, VERIFIER)
 
 
-def test_both_sides_end_up_knowing_each_other() -> None:
+def test_handshake_authenticates_both_sides() -> None:
     side = server()
     hello = decode_hello(HELLO.encode())
     assert hello == HELLO
     challenge = decode_challenge(side.challenge(hello, 5).encode())
     assert challenge.address == SERVER.address
     assert challenge.fingerprint == FINGERPRINT
-    proof = prove(hello, challenge, SERVER.address, CLIENT, VERIFIER)
-    assert decode_proof(proof.header()) == proof
-    assert side.verify(decode_proof(proof.header()), 6) == CLIENT.address
+    proof = answer_challenge(hello, challenge, SERVER.address, CLIENT, VERIFIER)
+    assert decode_proof(proof.authorization_header()) == proof
+    assert side.verify(decode_proof(proof.authorization_header()), 6) == CLIENT.address
 
 
 @pytest.mark.parametrize(
@@ -76,7 +78,7 @@ def test_both_sides_end_up_knowing_each_other() -> None:
         ({"genesis_hash": Hash32(bytes(32))}, "different genesis"),
     ],
 )
-def test_another_network_is_refused_with_the_first_difference(
+def test_hello_from_another_network_is_rejected_naming_the_mismatch(
     change: dict[str, object], reason: str
 ) -> None:
     theirs = replace(IDENTITY, **change)  # type: ignore[arg-type]
@@ -87,35 +89,37 @@ def test_another_network_is_refused_with_the_first_difference(
     validate_identity(IDENTITY, replace(IDENTITY))
 
 
-def test_a_fork_schedule_is_part_of_the_identity() -> None:
+def test_chain_identity_is_derived_from_genesis_and_tls_setting() -> None:
     genesis = genesis_of(KEYS[:2])
-    assert ChainIdentity.of(genesis).genesis_hash == genesis.digest
-    assert ChainIdentity.of(genesis, tls=False) == replace(IDENTITY, tls=False)
+    assert ChainIdentity.from_genesis(genesis).genesis_hash == genesis.digest
+    assert ChainIdentity.from_genesis(genesis, tls=False) == replace(
+        IDENTITY, tls=False
+    )
 
 
-def test_the_node_itself_is_no_peer() -> None:
+def test_handshake_with_own_address_is_rejected() -> None:
     with pytest.raises(HandshakeRefused, match="the node itself"):
         server().validate(replace(HELLO, address=SERVER.address))
     challenge = server().challenge(HELLO, 0)
     with pytest.raises(HandshakeRefused, match="the node itself"):
-        prove(HELLO, challenge, SERVER.address, SERVER, VERIFIER)
+        answer_challenge(HELLO, challenge, SERVER.address, SERVER, VERIFIER)
 
 
 def test_a_server_must_have_the_expected_key() -> None:
     challenge = server().challenge(HELLO, 0)
     with pytest.raises(HandshakeRefused, match=r"p2p\.peers"):
-        prove(HELLO, challenge, OTHER.address, CLIENT, VERIFIER)
+        answer_challenge(HELLO, challenge, OTHER.address, CLIENT, VERIFIER)
     claimed = replace(challenge, address=OTHER.address)
     with pytest.raises(HandshakeRefused, match="not match the claimed address"):
-        prove(HELLO, claimed, OTHER.address, CLIENT, VERIFIER)
+        answer_challenge(HELLO, claimed, OTHER.address, CLIENT, VERIFIER)
 
 
 @pytest.mark.parametrize("field", ["nonce", "fingerprint", "signature"])
-def test_a_challenge_that_was_changed_on_the_way_is_refused(field: str) -> None:
+def test_tampered_challenge_is_rejected(field: str) -> None:
     challenge = server().challenge(HELLO, 0)
     changed = bytes([getattr(challenge, field)[0] ^ 1]) + getattr(challenge, field)[1:]
     with pytest.raises(HandshakeRefused, match="the signature"):
-        prove(
+        answer_challenge(
             HELLO,
             replace(challenge, **{field: changed}),
             SERVER.address,
@@ -124,14 +128,14 @@ def test_a_challenge_that_was_changed_on_the_way_is_refused(field: str) -> None:
         )
 
 
-def test_a_challenge_answers_one_hello_only() -> None:
+def test_challenge_is_bound_to_the_hello_nonce() -> None:
     challenge = server().challenge(HELLO, 0)
     other = replace(HELLO, nonce=b"\x02" * 32)
     with pytest.raises(HandshakeRefused, match="not match the claimed address"):
-        prove(other, challenge, SERVER.address, CLIENT, VERIFIER)
+        answer_challenge(other, challenge, SERVER.address, CLIENT, VERIFIER)
 
 
-def test_a_proof_is_good_once_and_for_a_few_seconds() -> None:
+def test_proof_is_single_use_and_expires() -> None:
     side = server()
     proof = proof_for(side, at_ms=1_000)
     with pytest.raises(HandshakeRefused, match="too late"):
@@ -144,18 +148,20 @@ def test_a_proof_is_good_once_and_for_a_few_seconds() -> None:
     assert not refused.value.is_permanent
 
 
-def test_used_proofs_are_forgotten_after_their_lifetime() -> None:
+def test_used_proofs_are_purged_after_they_expire() -> None:
     side = server()
     for at in range(20):
         hello = replace(HELLO, nonce=bytes([at]) * 32)
         at_ms = at * (NONCE_LIFETIME_MS + 1)
         side.verify(proof_for(side, at_ms, hello), at_ms)
-        assert len(side._used) == 1
+        assert len(side._used_nonces) == 1
 
 
 def test_a_proof_is_bound_to_this_servers_nonce_and_certificate() -> None:
     proof = proof_for(server())
-    stranger = ServerSide(IDENTITY, SERVER, VERIFIER, FINGERPRINT, b"another secret")
+    stranger = ServerHandshake(
+        IDENTITY, SERVER, VERIFIER, FINGERPRINT, b"another secret"
+    )
     with pytest.raises(HandshakeRefused, match="nonce was not issued"):
         stranger.verify(proof, 0)
     renewed = server(fingerprint=b"\xfd" * 32)
@@ -163,7 +169,7 @@ def test_a_proof_is_bound_to_this_servers_nonce_and_certificate() -> None:
         renewed.verify(proof, 0)
 
 
-def test_a_proof_cannot_be_turned_into_somebody_elses() -> None:
+def test_proof_cannot_be_reused_for_another_identity() -> None:
     side = server()
     proof = proof_for(side)
     for changed in (
@@ -204,7 +210,7 @@ def test_malformed_handshakes_are_refused(data: bytes) -> None:
 
 
 def test_malformed_proofs_are_refused() -> None:
-    good = proof_for(server()).header()
+    good = proof_for(server()).authorization_header()
     for header in ("", "Basic abc", "Chandlery " + "A" * 3_000):
         with pytest.raises(HandshakeRefused, match="no proof"):
             decode_proof(header)
@@ -213,7 +219,7 @@ def test_malformed_proofs_are_refused() -> None:
             decode_proof(header)
 
 
-def test_a_hello_fits_its_limit_with_the_largest_numbers() -> None:
+def test_hello_with_maximum_field_values_fits_size_limit() -> None:
     identity = ChainIdentity(
         2**63 - 1, Hash32(bytes(32)), Hash32(bytes(32)), True, 2**63 - 1
     )
@@ -232,7 +238,7 @@ FIRST_RELEASE = "Python/3.11 aiohttp/3.12.15"
 @pytest.mark.parametrize(
     ("agent", "version"),
     [
-        (AGENT, NEWEST_WIRE),
+        (USER_AGENT, LATEST_WIRE_VERSION),
         ("chandlery wire/7 more/1", 7),
         ("", WIRE_VERSION),
         (FIRST_RELEASE, WIRE_VERSION),
@@ -241,12 +247,14 @@ FIRST_RELEASE = "Python/3.11 aiohttp/3.12.15"
         (f"wire/{'9' * 32}", WIRE_VERSION),
     ],
 )
-def test_whatever_a_peer_calls_itself_gives_a_version(agent: str, version: int) -> None:
-    assert wire_version_of(agent) == version
+def test_wire_version_is_derived_from_any_agent_string(
+    agent: str, version: int
+) -> None:
+    assert parse_wire_version(agent) == version
 
 
 @pytest.mark.parametrize("side", [dialer, listener])
-async def test_a_peer_of_the_first_release_gets_only_what_it_knows(
+async def test_first_release_peer_is_not_sent_newer_message_types(
     tmp_path: Path, side: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first release treats an unknown message as a violation and disconnects."""
@@ -256,7 +264,7 @@ async def test_a_peer_of_the_first_release_gets_only_what_it_knows(
         is_old = one.mesh.peers()[0].inbound == (side is listener)
         old, new = (one, other) if is_old else (other, one)
         assert new.mesh.peers()[0].wire_version == WIRE_VERSION
-        assert old.mesh.peers()[0].wire_version == NEWEST_WIRE
+        assert old.mesh.peers()[0].wire_version == LATEST_WIRE_VERSION
         new.mesh.broadcast(Unlinked(()))
         new.mesh.send(old.address, Unlinked(()))
         new.mesh.broadcast(STATUS)
@@ -267,27 +275,37 @@ async def test_a_peer_of_the_first_release_gets_only_what_it_knows(
         assert new.inbox.messages == [(old.address, Unlinked(()))]
 
 
-def test_who_cannot_run_a_hard_fork_does_not_look_as_if() -> None:
+def test_advertised_wire_version_reflects_supported_hardfork() -> None:
     """The native executor may be an older build than the node."""
-    assert wire_version_with(max(Hardfork)) == NEWEST_WIRE >= max(SINCE_WIRE.values())
-    change = Change.of(ConsensusConfig(), 50)
+    assert (
+        advertised_wire_version(max(Hardfork))
+        == LATEST_WIRE_VERSION
+        >= max(MIN_WIRE_VERSION_BY_FORK.values())
+    )
+    change = SettingsChange.from_consensus(ConsensusConfig(), 50)
     for fork in (Hardfork.PRAGUE, Hardfork.OSAKA):
-        told = wire_version_of(AGENT_OF.format(wire_version_with(fork)))
-        assert change.is_followed_by(told)
+        told = parse_wire_version(
+            USER_AGENT_FORMAT.format(advertised_wire_version(fork))
+        )
+        assert change.is_supported_by(told)
         osaka = change._replace(fork=Hardfork.OSAKA)
-        assert osaka.is_followed_by(told) == (fork == Hardfork.OSAKA)
+        assert osaka.is_supported_by(told) == (fork == Hardfork.OSAKA)
 
 
-async def test_a_node_calls_itself_what_its_settings_say(tmp_path: Path) -> None:
+async def test_node_advertises_configured_wire_version_as_client_and_server(
+    tmp_path: Path,
+) -> None:
     """The agent string applies to both the client and the server role."""
     async with loopback(tmp_path, KEYS[:3]) as network:
         older = await network.start(KEYS[0])
-        older.mesh.settings = replace(older.mesh.settings, agent=AGENT_OF.format(4))
+        older.mesh.settings = replace(
+            older.mesh.settings, agent=USER_AGENT_FORMAT.format(4)
+        )
         other = await network.start(KEYS[1], dial=[older])
         await other.inbox.until(lambda: other.sees(older))
         third = await network.start(KEYS[2])
         target = DialTarget(third.address, "127.0.0.1", third.mesh.port)
-        older.mesh._dialer.aim(target)
+        older.mesh._dialer.add_target(target)
         await third.inbox.until(lambda: third.sees(older))
         for node in (other, third):
             [told] = [peer.wire_version for peer in node.mesh.peers()]

@@ -11,7 +11,7 @@ from websockets.protocol import State
 from websockets.server import ServerProtocol
 
 from chandlery.node.transport.frames import FrameError
-from chandlery.node.transport.link import PARSED_BYTES, Link
+from chandlery.node.transport.link import PARSE_CHUNK_BYTES, WebSocketLink
 from tests.node.transport.wire import BINARY, CONTINUATION, PING, frame
 
 
@@ -28,8 +28,8 @@ class Written(asyncio.Transport):
         return False
 
 
-def new_link() -> tuple[Link, Written]:
-    link, transport = Link(ServerProtocol(state=State.OPEN)), Written()
+def new_link() -> tuple[WebSocketLink, Written]:
+    link, transport = WebSocketLink(ServerProtocol(state=State.OPEN)), Written()
     link.connection_made(transport)
     return link, transport
 
@@ -46,7 +46,7 @@ def received(data: bytes, random: Random) -> list[bytes]:
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_messages_are_the_same_however_the_stream_is_cut(seed: int) -> None:
+async def test_messages_are_reassembled_from_any_split_of_the_stream(seed: int) -> None:
     random = Random(seed)
     sizes = random.choices([0, 1, 125, 126, 5_000, 65_535, 65_536], k=4)
     payloads = [random.randbytes(size) for size in sizes]
@@ -57,16 +57,18 @@ async def test_messages_are_the_same_however_the_stream_is_cut(seed: int) -> Non
 
 
 @pytest.mark.parametrize("piece", [(BINARY, False), (CONTINUATION, True)])
-async def test_the_first_fragment_is_an_error(piece: tuple[int, bool]) -> None:
+async def test_fragmented_websocket_message_is_rejected(
+    piece: tuple[int, bool],
+) -> None:
     data = frame(BINARY, b"whole") + frame(piece[0], b"part", fin=piece[1])
     for seed in range(10):
         with pytest.raises(FrameError, match="WebSocket"):
             received(data, Random(seed))
 
 
-async def test_a_flood_of_pings_is_parsed_only_as_far_as_it_is_taken() -> None:
+async def test_ping_flood_is_parsed_incrementally() -> None:
     link, transport = new_link()
     link.data_received(frame(PING, b"") * 50_000)
     assert transport.data == b""
     assert link.next_frame() is not None
-    assert 0 < len(transport.data) < PARSED_BYTES
+    assert 0 < len(transport.data) < PARSE_CHUNK_BYTES

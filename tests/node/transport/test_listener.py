@@ -19,10 +19,14 @@ import msgpack
 import pytest
 import uvloop
 
-from chandlery.common.connections import AsyncioTls, UvloopTls, drop_frames
+from chandlery.common.connections import (
+    SmallBufferTlsProtocol,
+    UvloopTls,
+    clear_tracebacks,
+)
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.config import P2pConfig
-from chandlery.node.consensus.codec import MAX_JUSTIFICATION, sign_draft
+from chandlery.node.consensus.codec import MAX_JUSTIFICATION_MESSAGES, sign_draft
 from chandlery.node.consensus.messages import (
     Prepare,
     PrepareDraft,
@@ -35,7 +39,7 @@ from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.certificates import (
-    GROUP,
+    KEY_EXCHANGE_GROUP,
     client_context,
     create_certificate,
     server_context,
@@ -46,10 +50,10 @@ from chandlery.node.transport.handshake import (
     ChainIdentity,
     ClientProof,
     Hello,
+    answer_challenge,
     decode_challenge,
-    prove,
 )
-from chandlery.node.transport.link import Link
+from chandlery.node.transport.link import WebSocketLink
 from chandlery.node.transport.listener import UnauthenticatedConnection
 from chandlery.node.transport.peer import Peer
 from tests.node.transport.loopback import (
@@ -78,7 +82,7 @@ class Hostile:
         self, network: Loopback, node: TestNode, session: aiohttp.ClientSession
     ) -> None:
         self.node = node
-        self.identity = ChainIdentity.of(network.genesis)
+        self.identity = ChainIdentity.from_genesis(network.genesis)
         self.sockets: list[aiohttp.ClientWebSocketResponse] = []
         self._session = session
         self._url = f"https://127.0.0.1:{node.mesh.port}"
@@ -101,7 +105,7 @@ class Hostile:
         status, body = await self.post(hello.encode())
         assert status == 200, body
         challenge = decode_challenge(body)
-        proof = prove(
+        proof = answer_challenge(
             hello, challenge, self.node.address, signing or key, Secp256k1Verifier()
         )
         return replace(proof, hello=hello)
@@ -124,7 +128,7 @@ class Hostile:
     ) -> aiohttp.ClientWebSocketResponse:
         """Complete a correct handshake and return the authenticated connection."""
         proof = await self.prove(key)
-        websocket = await self.upgrade(proof.header(), autoping)
+        websocket = await self.upgrade(proof.authorization_header(), autoping)
         await self.node.inbox.until(
             lambda: key.address in [info.address for info in self.node.mesh.peers()]
         )
@@ -145,7 +149,7 @@ async def hostile(network: Loopback, node: TestNode) -> AsyncIterator[Hostile]:
 def be_strict(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lower the rate limits, so that even a slow test's traffic counts as a flood."""
     monkeypatch.setattr(rate_limits, "FRAMES_PER_S", 100)
-    monkeypatch.setattr(rate_limits, "FLOOD_S", 0.2)
+    monkeypatch.setattr(rate_limits, "FLOOD_DISCONNECT_AFTER_S", 0.2)
 
 
 def transport_of(websocket: aiohttp.ClientWebSocketResponse) -> asyncio.Transport:
@@ -156,7 +160,9 @@ def transport_of(websocket: aiohttp.ClientWebSocketResponse) -> asyncio.Transpor
     return connection.transport
 
 
-async def test_without_a_proof_there_is_no_websocket(tmp_path: Path) -> None:
+async def test_websocket_upgrade_without_valid_proof_is_rejected(
+    tmp_path: Path,
+) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
@@ -221,15 +227,15 @@ async def be_refused(network: Loopback, node: TestNode, way: str) -> None:
         try:
             await reader.read()
         except OSError as error:
-            drop_frames(error)  # The traceback would keep the client alive.
+            clear_tracebacks(error)  # The traceback would keep the client alive.
     writer.transport.abort()
 
 
 @pytest.mark.parametrize(
     ("run", "kind", "way"),
     [
-        (asyncio.run, AsyncioTls, "bad hello"),
-        (asyncio.run, AsyncioTls, "junk before TLS"),
+        (asyncio.run, SmallBufferTlsProtocol, "bad hello"),
+        (asyncio.run, SmallBufferTlsProtocol, "junk before TLS"),
         (uvloop.run, UvloopTls, "bad hello"),
         *(
             (uvloop.run, UvloopTls, f"{what} {when} TLS")
@@ -238,7 +244,7 @@ async def be_refused(network: Loopback, node: TestNode, way: str) -> None:
         ),
     ],
 )
-def test_a_refused_stranger_is_forgotten_at_once(
+def test_rejected_connection_is_freed_without_garbage_collection(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     run: Callable[[Coroutine[object, object, None]], None],
@@ -273,7 +279,7 @@ ENDS = {
 
 
 @pytest.mark.parametrize("way", ENDS)
-def test_a_peer_that_is_gone_is_forgotten_at_once(
+def test_disconnected_peer_is_freed_without_garbage_collection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str
 ) -> None:
     """A peer may hold megabytes of its last message, and on an open network anyone can
@@ -284,7 +290,7 @@ def test_a_peer_that_is_gone_is_forgotten_at_once(
     async def scenario() -> None:
         async with loopback(tmp_path, KEYS[:3]) as network:
             node = await network.start(KEYS[1])
-            with watching(Peer, Link, UvloopTls) as is_held:
+            with watching(Peer, WebSocketLink, UvloopTls) as is_held:
                 async with hostile(network, node) as client:
                     transport = transport_of(await client.connect(KEYS[2]))
                     assert is_held()
@@ -292,14 +298,16 @@ def test_a_peer_that_is_gone_is_forgotten_at_once(
                     if way.startswith("hangs up"):
                         transport.close()
                     await node.inbox.until(lambda: node.inbox.disconnections != [])
-                drop_frames(client.sockets[0].exception())  # the client's own traceback
+                clear_tracebacks(
+                    client.sockets[0].exception()
+                )  # the client's own traceback
                 del client, transport
                 await eventually(lambda: not is_held())
 
     uvloop.run(scenario())
 
 
-async def test_a_large_or_endless_hello_is_not_read(tmp_path: Path) -> None:
+async def test_oversized_or_unbounded_hello_is_rejected(tmp_path: Path) -> None:
     async def endless() -> object:
         for _ in range(100):
             yield b"x" * 100
@@ -314,7 +322,9 @@ async def test_a_large_or_endless_hello_is_not_read(tmp_path: Path) -> None:
         await is_alive(network, node)
 
 
-def test_a_peer_that_is_cut_and_does_not_hang_up_holds_nothing(tmp_path: Path) -> None:
+def test_banned_peer_socket_is_closed_even_if_peer_keeps_it_open(
+    tmp_path: Path,
+) -> None:
     async def scenario() -> None:
         async with loopback(tmp_path, KEYS[:3]) as network:
             node = await network.start(KEYS[1])
@@ -322,7 +332,7 @@ def test_a_peer_that_is_cut_and_does_not_hang_up_holds_nothing(tmp_path: Path) -
                 websocket = await client.connect(KEYS[2])
                 transport = transport_of(websocket)
                 transport.pause_reading()  # It ignores the close frame.
-                for _ in range(rate_limits.MAX_SCORE // rate_limits.REPORT_PENALTY):
+                for _ in range(rate_limits.BAN_SCORE // rate_limits.REPORT_PENALTY):
                     node.mesh.report(KEYS[2].address, "sent nonsense")
                 await none_is_open(node)
                 transport.abort()
@@ -330,7 +340,7 @@ def test_a_peer_that_is_cut_and_does_not_hang_up_holds_nothing(tmp_path: Path) -
     uvloop.run(scenario())
 
 
-def test_a_peer_that_misbehaved_is_not_read_on(tmp_path: Path) -> None:
+def test_node_stops_reading_from_misbehaving_peer(tmp_path: Path) -> None:
     """The peer ignores the close frame and keeps sending as fast as it can."""
 
     async def scenario() -> None:
@@ -352,7 +362,7 @@ def test_a_peer_that_misbehaved_is_not_read_on(tmp_path: Path) -> None:
     uvloop.run(scenario())
 
 
-def test_what_waits_behind_a_malformed_frame_is_not_read(tmp_path: Path) -> None:
+def test_data_after_a_malformed_frame_is_not_read(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with loopback(tmp_path, KEYS[:3]) as network:
             node = await network.start(KEYS[1])
@@ -367,61 +377,61 @@ def test_what_waits_behind_a_malformed_frame_is_not_read(tmp_path: Path) -> None
     uvloop.run(scenario())
 
 
-async def test_a_signature_of_another_key_proves_nothing(tmp_path: Path) -> None:
+async def test_proof_signed_by_another_key_is_rejected(tmp_path: Path) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
             proof = await client.prove(KEYS[2], signing=KEYS[5])
             with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
-                await client.upgrade(proof.header())
+                await client.upgrade(proof.authorization_header())
             assert refused.value.status == 403
             # An admitted peer's proof with a substituted address is rejected too.
             good = await client.prove(KEYS[2])
             stolen = replace(good, hello=replace(good.hello, address=KEYS[0].address))
             with pytest.raises(aiohttp.WSServerHandshakeError):
-                await client.upgrade(stolen.header())
+                await client.upgrade(stolen.authorization_header())
         assert node.inbox.connections == []
 
 
-async def test_a_proof_is_good_once(tmp_path: Path) -> None:
+async def test_replayed_proof_is_rejected(tmp_path: Path) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
             proof = await client.prove(KEYS[2])
-            await client.upgrade(proof.header())
+            await client.upgrade(proof.authorization_header())
             await node.inbox.until(lambda: node.inbox.connections != [])
             with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
-                await client.upgrade(proof.header())
+                await client.upgrade(proof.authorization_header())
             assert refused.value.status == 409
             assert len(node.mesh.peers()) == 1
 
 
-async def test_a_proof_for_another_node_is_worth_nothing_here(tmp_path: Path) -> None:
+async def test_proof_issued_for_another_node_is_rejected(tmp_path: Path) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
         first = await network.start(KEYS[0])
         second = await network.start(KEYS[1])
         async with hostile(network, first) as one, hostile(network, second) as two:
             proof = await one.prove(KEYS[2])
             with pytest.raises(aiohttp.WSServerHandshakeError):
-                await two.upgrade(proof.header())
+                await two.upgrade(proof.authorization_header())
         assert second.inbox.connections == []
 
 
-async def test_who_is_removed_between_hello_and_proof_stays_outside(
+async def test_peer_removed_between_hello_and_proof_is_rejected(
     tmp_path: Path,
 ) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
             proof = await client.prove(KEYS[2])
-            node.mesh.admit([KEYS[0].address, KEYS[1].address])
+            node.mesh.set_allowed_validators([KEYS[0].address, KEYS[1].address])
             with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
-                await client.upgrade(proof.header())
+                await client.upgrade(proof.authorization_header())
             assert refused.value.status == 403
         assert node.inbox.connections == []
 
 
-async def test_of_two_connections_the_one_that_the_lower_address_made_stays(
+async def test_duplicate_connection_dialled_by_lower_address_is_kept(
     tmp_path: Path,
 ) -> None:
     low, high = KEYS[0], KEYS[1]
@@ -432,7 +442,7 @@ async def test_of_two_connections_the_one_that_the_lower_address_made_stays(
         async with hostile(network, dialler) as client:
             proof = await client.prove(high)
             with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
-                await client.upgrade(proof.header())
+                await client.upgrade(proof.authorization_header())
             assert refused.value.status == 409
         assert dialler.inbox.disconnections == []
     async with loopback(tmp_path / "other", KEYS[:2]) as network:
@@ -440,7 +450,7 @@ async def test_of_two_connections_the_one_that_the_lower_address_made_stays(
         dialler = await network.start(high, dial=[target])
         await dialler.inbox.until(lambda: dialler.sees(target))
         async with hostile(network, dialler) as client:
-            await client.upgrade((await client.prove(low)).header())
+            await client.upgrade((await client.prove(low)).authorization_header())
             await dialler.inbox.until(lambda: len(dialler.inbox.connections) == 2)
             assert dialler.inbox.disconnections == [low.address]
             (info,) = dialler.mesh.peers()
@@ -468,7 +478,7 @@ BAD_FRAMES = {
 
 
 @pytest.mark.parametrize("name", list(BAD_FRAMES))
-async def test_a_malformed_frame_costs_the_connection_and_then_a_ban(
+async def test_malformed_frames_cause_disconnect_and_then_a_ban(
     tmp_path: Path, logged: LogWatch, name: str
 ) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
@@ -489,7 +499,7 @@ async def test_a_malformed_frame_costs_the_connection_and_then_a_ban(
         await is_alive(network, node)
 
 
-async def test_a_frame_larger_than_allowed_is_not_read(
+async def test_oversized_frame_disconnects_the_peer(
     tmp_path: Path, logged: LogWatch
 ) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
@@ -502,7 +512,9 @@ async def test_a_frame_larger_than_allowed_is_not_read(
         await is_alive(network, node)
 
 
-async def test_text_messages_are_no_frames(tmp_path: Path, logged: LogWatch) -> None:
+async def test_websocket_text_message_disconnects_the_peer(
+    tmp_path: Path, logged: LogWatch
+) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
@@ -512,7 +524,7 @@ async def test_text_messages_are_no_frames(tmp_path: Path, logged: LogWatch) -> 
             assert logged.count("a WebSocket message of type TEXT") > 0
 
 
-async def test_a_flood_of_good_frames_costs_the_connection(
+async def test_flood_of_valid_frames_disconnects_the_peer(
     tmp_path: Path, logged: LogWatch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     be_strict(monkeypatch)
@@ -538,7 +550,7 @@ BURSTS = {
 
 
 @pytest.mark.parametrize("burst", list(BURSTS))
-async def test_a_followers_burst_waits_and_a_validators_does_not(
+async def test_bursts_are_throttled_for_followers_but_not_validators(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, burst: str
 ) -> None:
     monkeypatch.setattr(rate_limits, "PEAK_PER_S", 1e-3)
@@ -562,7 +574,9 @@ async def test_a_followers_burst_waits_and_a_validators_does_not(
 
 
 @pytest.mark.parametrize("burst", list(BURSTS))
-def test_a_followers_burst_arrives_whole(tmp_path: Path, burst: str) -> None:
+def test_throttled_follower_burst_is_delivered_completely(
+    tmp_path: Path, burst: str
+) -> None:
     data, count = BURSTS[burst]
 
     async def scenario() -> None:
@@ -577,7 +591,7 @@ def test_a_followers_burst_arrives_whole(tmp_path: Path, burst: str) -> None:
     uvloop.run(scenario())
 
 
-async def test_a_follower_waits_for_what_it_sent_in_vain(tmp_path: Path) -> None:
+async def test_follower_is_throttled_for_rejected_transactions(tmp_path: Path) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1], invited=lambda: [FOLLOWER.address])
         async with hostile(network, node) as client:
@@ -593,7 +607,7 @@ async def test_a_follower_waits_for_what_it_sent_in_vain(tmp_path: Path) -> None
             transport_of(sockets[FOLLOWER]).abort()
 
 
-async def test_a_followers_long_batch_comes_in_parts(tmp_path: Path) -> None:
+async def test_large_transaction_batch_from_follower_is_split(tmp_path: Path) -> None:
     raws = tuple(b"%d" % number for number in range(150))
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1], invited=lambda: [FOLLOWER.address])
@@ -606,7 +620,7 @@ async def test_a_followers_long_batch_comes_in_parts(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("why", ["it was dialled", "it became a candidate"])
-async def test_no_burst_waits_that_blocks_may_come_in(
+async def test_bursts_from_a_block_source_are_not_throttled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str
 ) -> None:
     monkeypatch.setattr(rate_limits, "PEAK_PER_S", 1e-3)
@@ -620,14 +634,16 @@ async def test_no_burst_waits_that_blocks_may_come_in(
             sender = await network.start(FOLLOWER, dial=[node])
         await network.connected()
         if why == "it became a candidate":
-            node.mesh.admit([key.address for key in (*KEYS[:3], FOLLOWER)])
+            node.mesh.set_allowed_validators(
+                [key.address for key in (*KEYS[:3], FOLLOWER)]
+            )
         for _ in range(200):
             sender.mesh.broadcast(STATUS)
         await node.inbox.until(lambda: len(node.inbox.messages) == 200)
         assert set(node.inbox.messages) == {(FOLLOWER.address, STATUS)}
 
 
-async def test_a_flood_of_pings_costs_the_connection(
+async def test_ping_flood_disconnects_the_peer(
     tmp_path: Path, logged: LogWatch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     be_strict(monkeypatch)
@@ -643,7 +659,7 @@ async def test_a_flood_of_pings_costs_the_connection(
         await is_alive(network, node)
 
 
-async def test_a_ping_is_answered_and_no_offence(tmp_path: Path) -> None:
+async def test_ping_is_answered_without_disconnecting(tmp_path: Path) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
@@ -658,7 +674,7 @@ async def test_a_ping_is_answered_and_no_offence(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("first", [b"\x02\x81", b"\x80\x81"], ids=["begun", "more"])
-async def test_a_message_in_pieces_is_refused_at_its_first(
+async def test_fragmented_message_disconnects_peer_at_first_fragment(
     tmp_path: Path, logged: LogWatch, first: bytes
 ) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
@@ -672,10 +688,10 @@ async def test_a_message_in_pieces_is_refused_at_its_first(
         await is_alive(network, node)
 
 
-async def test_a_message_that_trickles_in_is_not_waited_for(
+async def test_peer_sending_a_message_too_slowly_is_disconnected(
     tmp_path: Path, logged: LogWatch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "SLOW_S", 0.2)
+    monkeypatch.setattr(limits, "TRANSFER_RATE_WINDOW_S", 0.2)
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
@@ -705,7 +721,7 @@ def prepare_of(
 
 def justified_by_many(round_: int) -> bytes:
     """Return a ROUND_CHANGE with the most PREPAREs, which is 100 times as costly."""
-    prepares = (prepare_of(KEYS[2]).signed,) * MAX_JUSTIFICATION
+    prepares = (prepare_of(KEYS[2]).signed,) * MAX_JUSTIFICATION_MESSAGES
     draft = RoundChangeDraft(RoundChange(1, round_, 0, ZERO_HASH), prepares)
     return encode(sign_draft(draft, DOMAIN, KEYS[2]))
 
@@ -713,16 +729,22 @@ def justified_by_many(round_: int) -> bytes:
 COSTLY: dict[str, tuple[Callable[[int], bytes], int]] = {
     "justified": (
         justified_by_many,
-        rate_limits.JUSTIFICATION_COST * MAX_JUSTIFICATION,
+        rate_limits.JUSTIFICATION_COST * MAX_JUSTIFICATION_MESSAGES,
     ),
-    "repeated": (lambda _: encode(prepare_of(KEYS[2])), rate_limits.REPEAT_COST),
-    "foreign": (lambda n: encode(prepare_of(KEYS[0], n)), rate_limits.FOREIGN_COST),
+    "repeated": (
+        lambda _: encode(prepare_of(KEYS[2])),
+        rate_limits.DUPLICATE_MESSAGE_COST,
+    ),
+    "foreign": (
+        lambda n: encode(prepare_of(KEYS[0], n)),
+        rate_limits.RELAYED_MESSAGE_COST,
+    ),
 }
 """Each value is a function that builds the n-th frame, and that frame's cost."""
 
 
 @pytest.mark.parametrize("name", list(COSTLY))
-async def test_consensus_messages_count_for_what_they_cost(
+async def test_costly_consensus_messages_hit_the_rate_limit_sooner(
     tmp_path: Path, logged: LogWatch, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     """Costly messages count as a flood even if there are fewer than FRAMES_BURST."""
@@ -741,7 +763,7 @@ async def test_consensus_messages_count_for_what_they_cost(
         await is_alive(network, node)
 
 
-async def test_a_followers_votes_are_passed_over_and_count_all_the_same(
+async def test_follower_votes_are_dropped_but_count_toward_rate_limit(
     tmp_path: Path, logged: LogWatch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     be_strict(monkeypatch)
@@ -759,13 +781,18 @@ async def test_a_followers_votes_are_passed_over_and_count_all_the_same(
         assert node.inbox.messages == [(FOLLOWER.address, STATUS)]
 
 
-async def test_a_waiting_validator_may_repeat_itself(tmp_path: Path) -> None:
+async def test_repeated_votes_from_a_validator_stay_within_rate_limit(
+    tmp_path: Path,
+) -> None:
     """It sends as many repeats as would queue up while this node is paused for a
     minute.
     """
     vote, count = prepare_of(KEYS[2]), 4 * 60
-    allowed = rate_limits.FRAMES_BURST + rate_limits.FRAMES_PER_S * rate_limits.FLOOD_S
-    assert rate_limits.REPEAT_COST * count < allowed
+    allowed = (
+        rate_limits.FRAMES_BURST
+        + rate_limits.FRAMES_PER_S * rate_limits.FLOOD_DISCONNECT_AFTER_S
+    )
+    assert rate_limits.DUPLICATE_MESSAGE_COST * count < allowed
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
@@ -775,7 +802,7 @@ async def test_a_waiting_validator_may_repeat_itself(tmp_path: Path) -> None:
         assert node.inbox.messages == [(KEYS[2].address, vote)] * count
 
 
-async def test_a_signature_for_another_chain_names_another_author(
+async def test_vote_signed_for_another_chain_recovers_a_different_author(
     tmp_path: Path,
 ) -> None:
     """The mesh delivers the message, and the engine rejects its
@@ -792,7 +819,7 @@ async def test_a_signature_for_another_chain_names_another_author(
             assert message.signed.author != KEYS[2].address
 
 
-async def test_a_relay_with_its_own_certificate_is_found_out(
+async def test_man_in_the_middle_fails_certificate_pinning(
     tmp_path: Path, logged: LogWatch
 ) -> None:
     """A man in the middle who relays the handshake fails the certificate pinning."""
@@ -890,7 +917,7 @@ async def meeting() -> AsyncIterator[Meeting]:
         await made.heard.is_lost.wait()
 
 
-async def test_one_byte_too_many_cuts_a_stranger_and_is_not_passed_on() -> None:
+async def test_unauthenticated_client_over_byte_limit_is_disconnected() -> None:
     async with meeting() as here:
         here.writer.write(bytes(MOST))
         await here.heard.until(MOST)
@@ -902,17 +929,19 @@ async def test_one_byte_too_many_cuts_a_stranger_and_is_not_passed_on() -> None:
     assert here.heard.data == bytes(MOST)
 
 
-async def test_who_has_proven_itself_may_send_on() -> None:
+async def test_byte_limit_is_lifted_after_authentication() -> None:
     async with meeting() as here:
         here.writer.write(b"proof")
         await here.heard.until(5)
-        here.stranger.admit()
+        here.stranger.mark_authenticated()
         here.writer.write(bytes(3 * MOST))
         await here.heard.until(3 * MOST + 5)
         assert here.ends == [""]
 
 
-async def test_a_stranger_has_little_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unauthenticated_connection_is_closed_after_handshake_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(limits, "HANDSHAKE_TIMEOUT_S", 0.1)
     async with meeting() as here:
         with pytest.raises((EOFError, ConnectionError)):
@@ -920,7 +949,9 @@ async def test_a_stranger_has_little_time(monkeypatch: pytest.MonkeyPatch) -> No
         assert here.ends[0] == "no proof in time"
 
 
-async def test_strangers_cannot_fill_the_table_of_refusals(tmp_path: Path) -> None:
+async def test_refusal_counters_stay_bounded_under_varied_bad_hellos(
+    tmp_path: Path,
+) -> None:
     """The table stays bounded, whatever addresses, networks or garbage clients send."""
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
@@ -946,7 +977,7 @@ async def test_strangers_cannot_fill_the_table_of_refusals(tmp_path: Path) -> No
 LONG_HELLO = b"POST /hello HTTP/1.1\r\nHost: x\r\nContent-Length: 99999999\r\n\r\n"
 
 
-def test_a_stranger_that_sends_without_end_is_cut_and_not_read(
+def test_unauthenticated_flood_is_disconnected_after_bounded_reads(
     tmp_path: Path, logged: LogWatch
 ) -> None:
     """This uses the nodes' event loop, whose TLS layer reads ahead even after a
@@ -978,7 +1009,7 @@ def test_a_stranger_that_sends_without_end_is_cut_and_not_read(
 
 
 @pytest.mark.slow
-def test_a_refused_stranger_that_does_not_hang_up_is_cut_off(
+def test_rejected_client_that_keeps_socket_open_is_disconnected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This uses the nodes' event loop, whose TLS layer waits for the client's
@@ -1002,7 +1033,7 @@ def test_a_refused_stranger_that_does_not_hang_up_is_cut_off(
     uvloop.run(scenario())
 
 
-async def test_slow_strangers_are_cut_off(
+async def test_stalled_handshakes_are_closed_after_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The timeout is triggered once all four clients have stalled."""
@@ -1038,7 +1069,7 @@ async def test_slow_strangers_are_cut_off(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="an option of Linux")
-async def test_a_tcp_handshake_that_is_not_completed_is_soon_forgotten(
+async def test_listening_socket_limits_syn_ack_retries(
     tmp_path: Path,
 ) -> None:
     """Observing this would need packet loss, so the test checks the socket option."""
@@ -1050,7 +1081,7 @@ async def test_a_tcp_handshake_that_is_not_completed_is_soon_forgotten(
         assert repeats == limits.SYN_ACK_RETRIES
 
 
-async def test_with_too_many_strangers_the_oldest_makes_room(
+async def test_oldest_unauthenticated_connection_is_evicted_at_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "MAX_UNAUTHENTICATED_PER_ADDRESS", 3)
@@ -1070,7 +1101,7 @@ async def test_with_too_many_strangers_the_oldest_makes_room(
 
 
 async def shakes_hands(
-    node: TestNode, source: str = "127.0.0.1", group: str = GROUP
+    node: TestNode, source: str = "127.0.0.1", group: str = KEY_EXCHANGE_GROUP
 ) -> bool:
     """Return whether an unauthenticated client completes the TLS handshake."""
     context = client_context()
@@ -1085,7 +1116,9 @@ async def shakes_hands(
     return True
 
 
-async def test_a_stranger_cannot_choose_a_costly_key_exchange(tmp_path: Path) -> None:
+async def test_tls_handshake_with_expensive_key_exchange_is_rejected(
+    tmp_path: Path,
+) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         assert await shakes_hands(node)
@@ -1093,7 +1126,7 @@ async def test_a_stranger_cannot_choose_a_costly_key_exchange(tmp_path: Path) ->
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
-async def test_an_address_that_proves_nothing_uses_up_its_turns_and_no_others(
+async def test_handshake_rate_limit_is_per_source_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", 3)
@@ -1109,7 +1142,7 @@ async def test_an_address_that_proves_nothing_uses_up_its_turns_and_no_others(
 
 
 @pytest.mark.parametrize(("turns", "left"), [(2, 0), (4, 0), (5, 1)])
-async def test_a_peer_that_hangs_up_at_once_uses_up_turns_too(
+async def test_peer_that_disconnects_immediately_consumes_handshake_tokens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, turns: int, left: int
 ) -> None:
     monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", turns)
@@ -1121,12 +1154,12 @@ async def test_a_peer_that_hangs_up_at_once_uses_up_turns_too(
         async with hostile(network, node) as client:
             await (await client.connect(KEYS[2])).close()
             ration = node.mesh._listener._throttle.buckets["127.0.0.1"]
-            await eventually(lambda: not ration.is_rested)
+            await eventually(lambda: not ration.is_half_full)
         assert sum([await shakes_hands(node) for _ in range(2)]) == left
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
-async def test_who_waits_for_a_turn_is_passed_by_other_addresses(
+async def test_throttled_handshake_does_not_delay_other_addresses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", 1)
@@ -1142,7 +1175,7 @@ async def test_who_waits_for_a_turn_is_passed_by_other_addresses(
     assert not await waiting, "a node that stops closes it"
 
 
-async def test_a_connection_beyond_the_burst_waits_for_its_turn(
+async def test_handshakes_beyond_the_burst_limit_are_queued_then_served(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", 1)
@@ -1151,7 +1184,7 @@ async def test_a_connection_beyond_the_burst_waits_for_its_turn(
         assert all(await asyncio.gather(*(shakes_hands(node) for _ in range(4))))
 
 
-async def test_connections_that_wait_share_a_pause_and_are_accepted_no_faster(
+async def test_accept_loop_pauses_in_proportion_to_accepted_connections(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pauses_s: list[float] = []
@@ -1173,7 +1206,7 @@ async def test_connections_that_wait_share_a_pause_and_are_accepted_no_faster(
     assert pauses_s == [count / rate_limits.MAX_ACCEPTS_PER_S for count in counts]
 
 
-async def test_peers_of_one_address_let_each_other_in(
+async def test_authenticated_peers_refund_handshake_tokens_to_their_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """There is one spare token, and the bucket does not refill over time."""
@@ -1184,5 +1217,7 @@ async def test_peers_of_one_address_let_each_other_in(
         node = await network.start(KEYS[3])
         async with hostile(network, node) as client:
             proofs = [await client.prove(key) for key in KEYS[:3]]
-            await asyncio.gather(*(client.upgrade(p.header()) for p in proofs))
+            await asyncio.gather(
+                *(client.upgrade(p.authorization_header()) for p in proofs)
+            )
             await node.inbox.until(lambda: len(node.mesh.peers()) == len(proofs))

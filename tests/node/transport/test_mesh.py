@@ -14,12 +14,12 @@ from chandlery.node.config import P2pConfig
 from chandlery.node.consensus.codec import sign_draft
 from chandlery.node.consensus.messages import Prepare, PrepareDraft
 from chandlery.node.gossip.messages import Blocks, Status, TransactionBatch
-from chandlery.node.metrics import LABELS
+from chandlery.node.metrics import COUNTER_LABELS
 from chandlery.node.primitives.types import ZERO_HASH, Address
 from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.handshake import HandshakeRefused
-from chandlery.node.transport.limits import MAX_LOGGED
-from chandlery.node.transport.mesh import Mesh, MeshCounters, PeerDetails, kind_of
+from chandlery.node.transport.limits import MAX_LOGGED_REFUSALS
+from chandlery.node.transport.mesh import Mesh, MeshCounters, PeerDetails, metric_label
 from chandlery.node.transport.peer import Peer
 from chandlery.node.transport.settings import Invitations, MeshError
 from tests.node.transport.loopback import (
@@ -35,7 +35,9 @@ CLOSED_PORT = PeerDetails()
 STATUS = Status(9, ZERO_HASH, 0)
 
 
-async def test_a_message_reaches_every_peer_and_nobody_else(tmp_path: Path) -> None:
+async def test_broadcast_reaches_all_peers_and_send_reaches_only_its_target(
+    tmp_path: Path,
+) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
         a, b, c = await network.start_all()
         batch = TransactionBatch((b"one", b"two"))
@@ -53,7 +55,7 @@ async def test_a_message_reaches_every_peer_and_nobody_else(tmp_path: Path) -> N
         assert heights == {a.address: 7, c.address: 0}
 
 
-async def test_a_peer_is_as_far_as_its_own_votes_tell(tmp_path: Path) -> None:
+async def test_peer_height_is_inferred_from_its_own_votes(tmp_path: Path) -> None:
     async with loopback(tmp_path) as network:
         a, b = await network.start_all()
         domain = SigningDomain(network.genesis.chain_id, network.genesis.digest)
@@ -64,7 +66,7 @@ async def test_a_peer_is_as_far_as_its_own_votes_tell(tmp_path: Path) -> None:
         assert [info.height for info in b.mesh.peers()] == [7]
 
 
-async def test_frames_for_a_follower_wait_for_its_flush_timer_and_a_validators_do_not(
+async def test_frames_are_batched_for_followers_but_not_for_validators(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with loopback(tmp_path) as network:
@@ -85,7 +87,7 @@ async def test_frames_for_a_follower_wait_for_its_flush_timer_and_a_validators_d
         assert len(follower.inbox.messages) == 2
 
 
-async def test_sending_to_a_stranger_is_ignored(tmp_path: Path) -> None:
+async def test_send_to_unconnected_address_is_ignored(tmp_path: Path) -> None:
     async with loopback(tmp_path) as network:
         a, b = await network.start_all()
         a.mesh.send(KEYS[5].address, Status(7, ZERO_HASH, 2))
@@ -94,7 +96,9 @@ async def test_sending_to_a_stranger_is_ignored(tmp_path: Path) -> None:
         assert b.inbox.messages == [(a.address, Status(8, ZERO_HASH, 2))]
 
 
-async def test_counters_tell_messages_and_bytes_by_kind(tmp_path: Path) -> None:
+async def test_mesh_counts_sent_and_received_traffic_by_message_type(
+    tmp_path: Path,
+) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
         a, b, c = await network.start_all()
         a.mesh.broadcast(TransactionBatch((b"x" * 100,)))
@@ -110,7 +114,7 @@ async def test_counters_tell_messages_and_bytes_by_kind(tmp_path: Path) -> None:
         assert received["peer_bytes_received"]["TransactionBatch"] > 100
 
 
-async def test_many_frames_arrive_in_order_and_large_answers_give_way(
+async def test_small_messages_keep_order_and_overtake_large_responses(
     tmp_path: Path,
 ) -> None:
     async with loopback(tmp_path) as network:
@@ -125,7 +129,7 @@ async def test_many_frames_arrive_in_order_and_large_answers_give_way(
         assert received == [*small, large]
 
 
-async def test_a_pair_that_dials_both_ways_keeps_the_lower_ones_connection(
+async def test_mutual_dial_keeps_connection_from_lower_address(
     tmp_path: Path, logged: LogWatch
 ) -> None:
     async with loopback(tmp_path) as network:
@@ -149,11 +153,11 @@ async def test_a_pair_that_dials_both_ways_keeps_the_lower_ones_connection(
 
 def introduce_often(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ping frequently and at no cost, so that a long wait never counts as a flood."""
-    monkeypatch.setattr(limits, "INTRODUCTION_S", 0.05)
+    monkeypatch.setattr(limits, "VERSION_ANNOUNCE_INTERVAL_S", 0.05)
     monkeypatch.setattr(rate_limits, "PING_COST", 0)
 
 
-async def test_peers_tell_each_other_what_they_run_and_their_clock(
+async def test_peers_exchange_version_and_clock_offset(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     introduce_often(monkeypatch)
@@ -175,7 +179,7 @@ async def test_peers_tell_each_other_what_they_run_and_their_clock(
             assert not found.is_doubled
 
 
-async def test_peers_tell_each_other_how_far_others_are(
+async def test_peers_exchange_round_trip_times(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     introduce_often(monkeypatch)
@@ -186,7 +190,7 @@ async def test_peers_tell_each_other_how_far_others_are(
         assert list(told) == [a.address]
 
 
-async def test_who_cannot_be_dialled_is_known_with_the_reason(tmp_path: Path) -> None:
+async def test_peer_details_report_why_dialling_failed(tmp_path: Path) -> None:
     async with loopback(tmp_path) as network:
         gone = await network.start(KEYS[0])
         await gone.mesh.stop()
@@ -198,7 +202,7 @@ async def test_who_cannot_be_dialled_is_known_with_the_reason(tmp_path: Path) ->
 
 
 @pytest.mark.slow
-async def test_two_nodes_with_one_key_are_noticed(
+async def test_two_nodes_sharing_one_key_are_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with loopback(tmp_path) as network:
@@ -211,11 +215,11 @@ async def test_two_nodes_with_one_key_are_noticed(
         for twin in twins:
             of_twin = twin.mesh.peer_details
             await eventually(lambda of=of_twin: of().get(key, CLOSED_PORT).is_doubled)
-        monkeypatch.setattr(limits, "CONTESTED_S", 0.0)
+        monkeypatch.setattr(limits, "DUPLICATE_KEY_WINDOW_S", 0.0)
         assert not known()[key].is_doubled
 
 
-async def test_a_second_node_with_a_peers_key_takes_its_place_once(
+async def test_new_connection_with_same_key_replaces_the_old_one(
     tmp_path: Path, logged: LogWatch
 ) -> None:
     async with loopback(tmp_path) as network:
@@ -227,7 +231,7 @@ async def test_a_second_node_with_a_peers_key_takes_its_place_once(
         assert len(a.mesh.peers()) == 1
 
 
-async def test_a_peer_that_comes_back_is_found_again(tmp_path: Path) -> None:
+async def test_restarted_peer_is_redialled(tmp_path: Path) -> None:
     async with loopback(tmp_path) as network:
         a = await network.start(KEYS[1])
         b = await network.start(KEYS[0], dial=[a])
@@ -245,29 +249,29 @@ async def test_a_validator_that_was_removed_loses_its_connection(
 ) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
         a, b, c = await network.start_all()
-        a.mesh.admit([a.address, c.address])
-        b.mesh.admit([a.address, c.address])
+        a.mesh.set_allowed_validators([a.address, c.address])
+        b.mesh.set_allowed_validators([a.address, c.address])
         assert not a.sees(b)
         assert a.sees(c)
         assert a.inbox.disconnections == [b.address]
         await b.inbox.until(lambda: a.address in b.inbox.disconnections)
-        a.mesh.admit([a.address, b.address, c.address])
+        a.mesh.set_allowed_validators([a.address, b.address, c.address])
         await a.inbox.until(lambda: a.sees(b))
 
 
-async def test_a_validator_that_was_voted_out_may_follow_on(tmp_path: Path) -> None:
+async def test_removed_validator_stays_connected_if_invited(tmp_path: Path) -> None:
     async with loopback(tmp_path) as network:
         former = [key.address for key in KEYS[:2]]
         a = await network.start(KEYS[0], invited=lambda: former)
         b = await network.start(KEYS[1], dial=[a], invited=lambda: former)
         await a.inbox.until(lambda: a.sees(b))
         for node in (a, b):
-            node.mesh.admit([a.address])
+            node.mesh.set_allowed_validators([a.address])
         assert a.sees(b)
         assert a.inbox.disconnections == []
 
 
-async def test_an_observer_of_the_list_may_connect(tmp_path: Path) -> None:
+async def test_configured_observer_may_connect(tmp_path: Path) -> None:
     async with loopback(tmp_path) as network:
         observer = KEYS[4]
         config = P2pConfig(observers=(f"0x{observer.address.hex()}",))
@@ -287,7 +291,7 @@ async def test_an_invited_node_may_connect_without_a_restart(tmp_path: Path) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_inbound", [True, False])
-async def test_a_removed_validator_can_be_shut_out_and_invited_again(
+async def test_removed_validator_can_be_revoked_and_allowed_again(
     tmp_path: Path, is_inbound: bool
 ) -> None:
     async with loopback(tmp_path) as network:
@@ -306,7 +310,7 @@ async def test_a_removed_validator_can_be_shut_out_and_invited_again(
         await a.inbox.until(lambda: a.sees(b))
         a.mesh.validate_member(b.address)  # A validator cannot be shut out.
         invitations.allow(b.address)
-        a.mesh.admit([a.address])
+        a.mesh.set_allowed_validators([a.address])
         assert a.sees(b)
         invitations.revoke(b.address)
         await a.inbox.until(lambda: not a.sees(b))
@@ -329,7 +333,7 @@ async def test_deleting_an_invitation_disconnects_the_follower(tmp_path: Path) -
         assert invitations.path.read_text() == other
 
 
-async def test_an_open_network_takes_some_strangers_and_every_member(
+async def test_open_network_limits_followers_but_accepts_every_member(
     tmp_path: Path, logged: LogWatch
 ) -> None:
     async with loopback(tmp_path) as network:
@@ -343,7 +347,7 @@ async def test_an_open_network_takes_some_strangers_and_every_member(
         assert not a.sees(c)
 
 
-async def test_who_is_no_validator_or_observer_is_refused(
+async def test_peer_that_is_neither_validator_nor_observer_is_rejected(
     tmp_path: Path, logged: LogWatch
 ) -> None:
     async with loopback(tmp_path) as network:
@@ -374,7 +378,7 @@ async def test_a_node_of_another_network_is_refused_with_the_reason(
         assert a.mesh.peers() == []
 
 
-async def test_a_wrong_address_in_the_list_is_named(
+async def test_wrong_node_address_in_peer_list_is_logged(
     tmp_path: Path, logged: LogWatch
 ) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
@@ -394,12 +398,12 @@ async def test_a_node_that_dials_itself_is_refused(
         await logged.until("this is the node itself")
 
 
-async def test_reports_lower_the_score_until_the_peer_is_banned(
+async def test_repeatedly_reported_peer_is_banned(
     tmp_path: Path, logged: LogWatch
 ) -> None:
     async with loopback(tmp_path) as network:
         a, b = await network.start_all()
-        times = rate_limits.MAX_SCORE // rate_limits.REPORT_PENALTY
+        times = rate_limits.BAN_SCORE // rate_limits.REPORT_PENALTY
         for _ in range(times - 1):
             a.mesh.report(b.address, "sent nonsense")
         assert a.sees(b)
@@ -423,7 +427,7 @@ async def test_a_peer_that_does_not_read_is_dropped_when_its_queue_is_full(
         await a.inbox.until(lambda: a.inbox.disconnections == [b.address])
 
 
-async def test_transactions_never_cost_a_slow_peer_its_connection(
+async def test_transactions_to_slow_peer_are_dropped_without_disconnecting(
     tmp_path: Path,
 ) -> None:
     async with loopback(tmp_path) as network:
@@ -436,14 +440,16 @@ async def test_transactions_never_cost_a_slow_peer_its_connection(
         await b.inbox.until(lambda: (a.address, STATUS) in b.inbox.messages)
         # The status overtook the queued batches, and the excess batches were dropped.
         before = b.inbox.messages.index((a.address, STATUS))
-        assert before < limits.DROP_BYTES // 100_000
+        assert before < limits.GOSSIP_DROP_QUEUE_BYTES // 100_000
         sent = a.mesh.counters()["peer_messages_sent"]["TransactionBatch"]
-        assert limits.DROP_BYTES // 100_000 <= sent < count
+        assert limits.GOSSIP_DROP_QUEUE_BYTES // 100_000 <= sent < count
         await b.inbox.until(lambda: len(b.inbox.messages) == sent + 1)
         assert a.inbox.disconnections == []
 
 
-async def test_without_tls_everything_works_when_all_agree(tmp_path: Path) -> None:
+async def test_peers_communicate_with_tls_disabled_on_both_sides(
+    tmp_path: Path,
+) -> None:
     async with loopback(tmp_path) as network:
         a, b = await network.start_all(P2pConfig(tls=False))
         a.mesh.broadcast(Status(3, ZERO_HASH, 1))
@@ -451,7 +457,7 @@ async def test_without_tls_everything_works_when_all_agree(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("server_tls", [True, False])
-async def test_without_agreement_on_tls_nobody_connects(
+async def test_peers_with_mismatched_tls_settings_do_not_connect(
     tmp_path: Path, server_tls: bool, logged: LogWatch
 ) -> None:
     async with loopback(tmp_path) as network:
@@ -461,7 +467,7 @@ async def test_without_agreement_on_tls_nobody_connects(
         assert a.mesh.peers() == []
 
 
-async def test_a_taken_port_says_what_to_do(tmp_path: Path) -> None:
+async def test_port_in_use_error_suggests_setting_p2p_port(tmp_path: Path) -> None:
     async with loopback(tmp_path) as network:
         a = await network.start(KEYS[0])
         config = P2pConfig(port=a.mesh.port)
@@ -471,7 +477,7 @@ async def test_a_taken_port_says_what_to_do(tmp_path: Path) -> None:
         await mesh.stop()
 
 
-async def test_the_port_speaks_tls_1_3_and_nothing_older(tmp_path: Path) -> None:
+async def test_peer_port_negotiates_tls_1_3(tmp_path: Path) -> None:
     async with loopback(tmp_path) as network:
         a = await network.start(KEYS[0])
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -494,8 +500,8 @@ async def test_the_port_speaks_tls_1_3_and_nothing_older(tmp_path: Path) -> None
 
 def test_messages_and_bytes_are_counted_by_kind() -> None:
     counters = MeshCounters()
-    counters.sent(Status(1, ZERO_HASH, 0), 40, copies=3)
-    counters.received(Status(1, ZERO_HASH, 0), 40)
+    counters.record_sent(Status(1, ZERO_HASH, 0), 40, copies=3)
+    counters.record_received(Status(1, ZERO_HASH, 0), 40)
     assert counters.families() == {
         "peer_messages_sent": {"Status": 3},
         "peer_messages_received": {"Status": 1},
@@ -503,38 +509,39 @@ def test_messages_and_bytes_are_counted_by_kind() -> None:
         "peer_bytes_received": {"Status": 40},
         "peer_refusals": {},
     }
-    assert set(counters.families()) <= set(LABELS)
+    assert set(counters.families()) <= set(COUNTER_LABELS)
 
 
-def test_the_kind_of_a_reason_holds_no_values_chosen_elsewhere() -> None:
+def test_refusal_label_strips_numbers_and_details_from_reason() -> None:
     assert (
-        kind_of("it proposed an invalid block: gas 5") == "it proposed an invalid block"
+        metric_label("it proposed an invalid block: gas 5")
+        == "it proposed an invalid block"
     )
-    assert kind_of("0xab12 signed 17 of 1,000 twice") == "N signed N of N twice"
+    assert metric_label("0xab12 signed 17 of 1,000 twice") == "N signed N of N twice"
 
 
-def test_new_details_are_worth_a_line_and_no_label() -> None:
+def test_refusal_with_new_details_is_logged_under_the_same_label() -> None:
     counters = MeshCounters()
-    assert counters.refused("cannot connect", "to a")
-    assert counters.refused("cannot connect", "to b")
-    assert not counters.refused("cannot connect", "to a")
+    assert counters.record_refusal("cannot connect", "to a")
+    assert counters.record_refusal("cannot connect", "to b")
+    assert not counters.record_refusal("cannot connect", "to a")
     assert counters.refusals == {"cannot connect": 3}
 
 
-def test_each_reason_is_new_once_and_their_number_is_bounded() -> None:
+def test_refusal_reasons_are_logged_once_and_bounded_in_number() -> None:
     counters = MeshCounters()
-    assert counters.refused("no proof")
-    assert not counters.refused("no proof")
-    news = sum(counters.refused(f"junk {n}") for n in range(1_000))
-    assert news == MAX_LOGGED
-    assert len(counters.refusals) == MAX_LOGGED + 1
+    assert counters.record_refusal("no proof")
+    assert not counters.record_refusal("no proof")
+    news = sum(counters.record_refusal(f"junk {n}") for n in range(1_000))
+    assert news == MAX_LOGGED_REFUSALS
+    assert len(counters.refusals) == MAX_LOGGED_REFUSALS + 1
     assert sum(counters.refusals.values()) == 1_002
 
 
-def test_the_way_of_a_far_peer_is_no_fault_of_its_clock() -> None:
+def test_clock_offset_estimate_compensates_for_round_trip_time() -> None:
     peer = Peer(KEYS[0].address, "there:1", False, cast("Any", None))
-    peer._on_introduction(f"chandlery/1 at {time.time_ns() // 10**6 - 10_000}".encode())
+    peer._on_pong(f"chandlery/1 at {time.time_ns() // 10**6 - 10_000}".encode())
     assert abs((peer.clock_ahead_ms or 0) + 10_000) < 5_000
-    peer._asked = b"a ping", time.monotonic() - 20
-    peer._on_introduction(b"a ping")
+    peer._last_ping = b"a ping", time.monotonic() - 20
+    peer._on_pong(b"a ping")
     assert abs(peer.clock_ahead_ms or 0) < 5_000

@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.common.documents import Unreadable
+from chandlery.common.documents import UnreadableInputError
 from chandlery.node.config import P2pConfig
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport.certificates import (
     TlsCertificateError,
+    certificate_fingerprint,
     create_certificate,
-    fingerprint_of,
     server_context,
 )
 from chandlery.node.transport.settings import (
@@ -26,7 +26,7 @@ A = Address(b"\xaa" * 20)
 B = Address(b"\xbb" * 20)
 
 
-def test_a_peer_is_an_address_at_a_host_and_port() -> None:
+def test_peer_entry_parses_into_address_host_and_port() -> None:
     target = parse_peer(f"0x{A.hex()}@10.0.0.1:30301")
     assert (target.address, target.host, target.port) == (A, "10.0.0.1", 30301)
     assert target.endpoint == "10.0.0.1:30301"
@@ -49,42 +49,42 @@ def test_a_peer_is_an_address_at_a_host_and_port() -> None:
         "0xzz@10.0.0.1:30301",
     ],
 )
-def test_a_wrong_entry_is_quoted_with_what_is_expected(text: str) -> None:
+def test_malformed_peer_entry_raises_error_with_exit_code_2(text: str) -> None:
     with pytest.raises(MeshError, match=r"p2p\.peers: ") as error:
         parse_peer(text)
     assert error.value.exit_code == 2
 
 
-def test_the_node_itself_and_repetitions_are_left_out() -> None:
+def test_peer_list_omits_own_address_and_duplicates() -> None:
     config = P2pConfig(
         peers=tuple(
             f"0x{who.hex()}@h:{port}" for who, port in ((A, 1), (B, 2), (B, 2))
         ),
         observers=(f"0x{B.hex()}",),
     )
-    settings = MeshSettings.of(config, A)
+    settings = MeshSettings.from_config(config, A)
     assert [target.address for target in settings.targets] == [B]
     assert settings.observers == (B,)
     with pytest.raises(MeshError, match=r"p2p\.observers: 'x' is not"):
-        MeshSettings.of(P2pConfig(observers=("x",)), A)
+        MeshSettings.from_config(P2pConfig(observers=("x",)), A)
 
 
 # The node's certificate on disk.
 
 
-def test_two_certificates_differ_and_each_keeps_its_fingerprint(
+def test_certificate_fingerprints_are_unique_and_stable(
     tmp_path: Path,
 ) -> None:
     for name in ("a", "b"):
         create_certificate(tmp_path / name)
         server_context(tmp_path / name)
-    first = fingerprint_of(tmp_path / "a")
+    first = certificate_fingerprint(tmp_path / "a")
     assert len(first) == 32
-    assert fingerprint_of(tmp_path / "a") == first
-    assert fingerprint_of(tmp_path / "b") != first
+    assert certificate_fingerprint(tmp_path / "a") == first
+    assert certificate_fingerprint(tmp_path / "b") != first
 
 
-def test_a_key_is_private_and_never_replaced(tmp_path: Path) -> None:
+def test_tls_key_file_is_private_and_never_overwritten(tmp_path: Path) -> None:
     create_certificate(tmp_path)
     key = tmp_path / "key.pem"
     assert key.stat().st_mode & 0o077 == 0
@@ -94,7 +94,7 @@ def test_a_key_is_private_and_never_replaced(tmp_path: Path) -> None:
     assert key.read_bytes() == before
 
 
-def test_a_key_that_others_can_read_is_refused(tmp_path: Path) -> None:
+def test_tls_key_readable_by_other_users_is_rejected(tmp_path: Path) -> None:
     create_certificate(tmp_path)
     (tmp_path / "key.pem").chmod(0o640)
     with pytest.raises(TlsCertificateError, match="chmod 600") as error:
@@ -102,23 +102,23 @@ def test_a_key_that_others_can_read_is_refused(tmp_path: Path) -> None:
     assert error.value.exit_code == 3
 
 
-def test_a_missing_or_damaged_certificate_says_what_to_do(tmp_path: Path) -> None:
+def test_missing_or_damaged_certificate_error_suggests_init(tmp_path: Path) -> None:
     with pytest.raises(TlsCertificateError, match="chandlery init"):
         server_context(tmp_path)
     with pytest.raises(TlsCertificateError, match="chandlery init"):
-        fingerprint_of(tmp_path)
+        certificate_fingerprint(tmp_path)
     create_certificate(tmp_path)
     (tmp_path / "cert.pem").write_text("damaged")
     with pytest.raises(TlsCertificateError, match="chandlery init"):
         server_context(tmp_path)
     with pytest.raises(TlsCertificateError, match="chandlery init"):
-        fingerprint_of(tmp_path)
+        certificate_fingerprint(tmp_path)
 
 
 # Invitations are stored in a file that the node rereads while it runs.
 
 
-def test_an_invitation_holds_from_the_moment_it_is_written(tmp_path: Path) -> None:
+def test_invitation_takes_effect_as_soon_as_it_is_written(tmp_path: Path) -> None:
     invited = Invitations(tmp_path)
     assert invited() == frozenset()
     assert Invitations(tmp_path).add(A)
@@ -128,13 +128,15 @@ def test_an_invitation_holds_from_the_moment_it_is_written(tmp_path: Path) -> No
     assert invited() == {A, B}
 
 
-def test_the_file_is_read_as_people_write_it(tmp_path: Path) -> None:
+def test_invitation_file_tolerates_comments_case_bom_and_crlf(tmp_path: Path) -> None:
     text = f"\ufeff# friends\r\n\r\n  {A.hex().upper()}  # Anna\r\n0X{B.hex()}"
     (tmp_path / FILE).write_bytes(text.encode())
     assert Invitations(tmp_path).read() == {A, B}
 
 
-def test_a_line_that_is_no_address_is_named_and_changes_nothing(tmp_path: Path) -> None:
+def test_malformed_invitation_line_is_reported_and_old_list_is_kept(
+    tmp_path: Path,
+) -> None:
     invited = Invitations(tmp_path)
     invited.add(A)
     assert invited() == {A}
@@ -142,5 +144,5 @@ def test_a_line_that_is_no_address_is_named_and_changes_nothing(tmp_path: Path) 
         file.write("0x12\n")
     os.utime(tmp_path / FILE, (1, 1))
     assert invited() == {A}
-    with pytest.raises(Unreadable, match=r"line 2, is not a node address"):
+    with pytest.raises(UnreadableInputError, match=r"line 2, is not a node address"):
         invited.add(B)

@@ -6,7 +6,9 @@ from pathlib import Path
 from tests.node.transport.loopback import DEADLINE_S, KEYS, loopback
 
 
-async def test_a_mesh_stops_while_it_closes_a_connection(tmp_path: Path) -> None:
+async def test_mesh_stop_does_not_hang_while_a_connection_is_closing(
+    tmp_path: Path,
+) -> None:
     """A cancellation can be lost in one particular iteration of the event loop, so stop
     a new mesh after each number of iterations in turn.
     """
@@ -15,7 +17,7 @@ async def test_a_mesh_stops_while_it_closes_a_connection(tmp_path: Path) -> None
             server = await network.start(KEYS[1])
             client = await network.start(KEYS[0], dial=[server])
             await network.connected()
-            client.mesh.admit([client.address])
+            client.mesh.set_allowed_validators([client.address])
             assert not client.sees(server)
             for _ in range(iterations):
                 await asyncio.sleep(0)

@@ -45,7 +45,7 @@ def port(monkeypatch: pytest.MonkeyPatch) -> Iterator[Port]:
         raw.close()
 
 
-async def test_tokens_that_are_given_back_go_to_the_newest_at_once(port: Port) -> None:
+async def test_refunded_tokens_start_newest_queued_handshakes_first(port: Port) -> None:
     assert port.accept(*[HERE] * 5) == [True, True, False, False, False]
     port.throttle.on_authenticated(HERE)
     assert (port.begun, port.closed) == ([0, 1, 4, 3], [])
@@ -54,13 +54,13 @@ async def test_tokens_that_are_given_back_go_to_the_newest_at_once(port: Port) -
     assert port.accept(HERE, HERE) == [True, False]
 
 
-async def test_tokens_of_one_address_do_nothing_for_another(port: Port) -> None:
+async def test_refunded_tokens_apply_only_to_their_source_address(port: Port) -> None:
     assert port.accept(HERE, HERE, HERE, THERE) == [True, True, False, True]
     port.throttle.on_authenticated(THERE)
     assert port.begun == [0, 1, 3]
 
 
-async def test_who_has_waited_too_long_is_closed_and_costs_no_token(
+async def test_expired_queued_handshake_is_closed_without_using_a_token(
     port: Port, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(throttle, "EXPIRY_INTERVAL_S", 0.01)
@@ -73,7 +73,7 @@ async def test_who_has_waited_too_long_is_closed_and_costs_no_token(
     assert port.accept(HERE, HERE, HERE) == [True, True, False]
 
 
-async def test_a_port_that_closes_leaves_nobody_waiting(port: Port) -> None:
+async def test_closing_throttle_closes_all_queued_connections(port: Port) -> None:
     port.accept(HERE, HERE, HERE, THERE, THERE, THERE)
     port.throttle.close()
     port.throttle.on_authenticated(HERE)

@@ -1,26 +1,31 @@
 """Tests that each dropped transaction has a reason and can be admitted again."""
 
 from chandlery.node.primitives.types import Hash32
-from chandlery.node.txpool.drops import MAX_REMEMBERED, RecentDrops
-from chandlery.node.txpool.pool import RECENT_MS
-from chandlery.node.txpool.queues import QUARANTINE_MS, Dropped, DropReason, Refusal
+from chandlery.node.txpool.drops import MAX_RECENT_DROPS, RecentDrops
+from chandlery.node.txpool.pool import MAX_RESEND_AGE_MS
+from chandlery.node.txpool.queues import (
+    QUARANTINE_MS,
+    DroppedTransaction,
+    DropReason,
+    Refusal,
+)
 from tests.node.txpool.factory import ALICE, BOB, RICH, Bench, Transaction, hash_of, tx
 
 
-def drop_of(bench: Bench, transaction: Transaction) -> Dropped:
+def drop_of(bench: Bench, transaction: Transaction) -> DroppedTransaction:
     found = bench.pool.drops.get(transaction[0].hash)
     assert found is not None
     return found
 
 
-def test_a_replaced_transaction_names_its_replacement() -> None:
+def test_drop_reason_of_replaced_transaction_names_its_replacement() -> None:
     bench, old, new = Bench(), tx(ALICE, 0), tx(ALICE, 0, fee=2)
     bench.add(old, new)
     assert drop_of(bench, old).reason is DropReason.REPLACED
     assert hash_of(new).hex() in drop_of(bench, old).message
 
 
-def test_an_expired_transaction_names_the_missing_nonce_and_can_return() -> None:
+def test_expired_transaction_reports_missing_nonce_and_can_be_resent() -> None:
     bench, late = Bench(), tx(ALICE, 3)
     bench.add(late)
     bench.at_ms = bench.pool.limits.gapped_lifetime_ms
@@ -31,7 +36,7 @@ def test_an_expired_transaction_names_the_missing_nonce_and_can_return() -> None
     assert bench.add(late) == [""]
 
 
-def test_an_admission_that_reveals_a_lower_balance_drops_what_is_unpayable() -> None:
+def test_admission_drops_transactions_the_new_balance_cannot_cover() -> None:
     bench, dear = Bench(), tx(ALICE, 1, cost=RICH // 2)
     bench.add(dear)
     bench.accounts[ALICE] = (0, 5_000)
@@ -47,7 +52,7 @@ def test_a_lower_gas_limit_drops_the_transactions_above_it() -> None:
     assert bench.selected() == [hash_of(small)]
 
 
-def test_a_quarantine_binds_only_peers_and_ends() -> None:
+def test_quarantine_expires_and_does_not_apply_to_local_submissions() -> None:
     bench, first, second = Bench(), tx(ALICE, 0), tx(BOB, 0)
     for transaction in (first, second):
         bench.pool.quarantine(transaction[0].hash, "too slow")
@@ -57,28 +62,30 @@ def test_a_quarantine_binds_only_peers_and_ends() -> None:
     assert bench.add(second) == [""]
 
 
-def test_a_waiting_transaction_has_its_obstacle() -> None:
+def test_pool_explains_why_a_transaction_is_not_executable() -> None:
     bench = Bench()
     cheap, behind, gapped = tx(ALICE, 0, fee=5), tx(ALICE, 1, fee=50), tx(BOB, 4)
     bench.add(cheap, behind, gapped)
-    assert bench.pool.obstacle(behind[0].hash, 5) == ""
-    assert "base fee of 9" in bench.pool.obstacle(behind[0].hash, 9)
-    assert "nonce 0 is missing" in bench.pool.obstacle(gapped[0].hash, 0)
+    assert bench.pool.exclusion_reason(behind[0].hash, 5) == ""
+    assert "base fee of 9" in bench.pool.exclusion_reason(behind[0].hash, 9)
+    assert "nonce 0 is missing" in bench.pool.exclusion_reason(gapped[0].hash, 0)
 
 
-def test_old_transactions_do_not_refill_a_peer_whose_copies_expired() -> None:
+def test_recent_list_excludes_old_transactions() -> None:
     bench, old, new = Bench(), tx(ALICE, 1), tx(BOB, 1)
     bench.add(old)
-    bench.at_ms = RECENT_MS + 1
+    bench.at_ms = MAX_RESEND_AGE_MS + 1
     bench.add(new)
     assert bench.pool.recent(10, bench.at_ms) == [hash_of(new)]
 
 
-def test_the_oldest_reasons_are_forgotten_and_no_bytes_are_kept() -> None:
+def test_drop_history_is_bounded_and_stores_no_raw_transactions() -> None:
     drops = RecentDrops()
-    hashes = [Hash32(n.to_bytes(32, "big")) for n in range(MAX_REMEMBERED + 1)]
-    drops.record(Dropped(at, DropReason.EVICTED, raw=b"large") for at in hashes)
+    hashes = [Hash32(n.to_bytes(32, "big")) for n in range(MAX_RECENT_DROPS + 1)]
+    drops.record(
+        DroppedTransaction(at, DropReason.EVICTED, raw=b"large") for at in hashes
+    )
     newest = drops.get(hashes[-1])
-    assert (len(drops), drops.get(hashes[0])) == (MAX_REMEMBERED, None)
+    assert (len(drops), drops.get(hashes[0])) == (MAX_RECENT_DROPS, None)
     assert newest is not None
     assert newest.raw == b""

@@ -12,7 +12,12 @@ import pytest
 from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.pool import TxPool
-from chandlery.node.txpool.queues import Admission, Dropped, PoolLimits, Refusal
+from chandlery.node.txpool.queues import (
+    AdmissionResult,
+    DroppedTransaction,
+    PoolLimits,
+    Refusal,
+)
 
 VALIDATORS, CUSTOMERS = 4, 40
 BLOCK, OFFERED, BATCH = 24, 72, 6
@@ -44,7 +49,7 @@ class Overload:
         self.admitted: dict[Hash32, None] = {}
         self.final: dict[Hash32, None] = {}
         self.refusals: list[Refusal] = []
-        self.dropped: list[Dropped] = []
+        self.dropped: list[DroppedTransaction] = []
         self.at_ms = 0
 
     def step(self, number: int) -> int:
@@ -85,7 +90,7 @@ class Overload:
 
     def _add(
         self, pool: TxPool, infos: list[TxInfo], is_local: bool
-    ) -> list[Admission]:
+    ) -> list[AdmissionResult]:
         heads = {c.address: (c.head, RICH) for c in self.customers}
         entries = [(info, b"raw") for info in infos]
         result = pool.add(entries, heads, 0, self.at_ms, is_local)
@@ -93,7 +98,7 @@ class Overload:
         return result.admissions
 
 
-def test_blocks_stay_full_and_nothing_that_was_admitted_is_lost() -> None:
+def test_overload_keeps_blocks_full_and_drops_no_admitted_transaction() -> None:
     network = Overload()
     blocks = [network.step(number) for number in range(100)]
     assert set(blocks) == {BLOCK}
@@ -105,7 +110,7 @@ def test_blocks_stay_full_and_nothing_that_was_admitted_is_lost() -> None:
         assert all(digest in pool for digest in waiting)
 
 
-def test_customers_who_come_late_cost_the_early_ones_no_order() -> None:
+def test_late_senders_do_not_displace_admitted_transactions() -> None:
     network = Overload()
     late = [[turns.pop() for _ in range(4)] for turns in network.turns]
     for number in range(100):
@@ -119,7 +124,7 @@ def test_customers_who_come_late_cost_the_early_ones_no_order() -> None:
 
 
 @pytest.mark.parametrize("is_local", [True, False], ids=["clients", "peers"])
-def test_clients_leave_the_reserve_to_peers(is_local: bool) -> None:
+def test_local_submissions_cannot_use_space_reserved_for_peers(is_local: bool) -> None:
     pool = TxPool(PoolLimits(transactions=80, bytes=8_000))
     alice = Address(b"\xaa" * 20)
     infos = [

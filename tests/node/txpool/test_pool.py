@@ -9,12 +9,12 @@ from chandlery.node.txpool import pool
 from chandlery.node.txpool.queues import (
     EXPIRE_INTERVAL_MS,
     MAX_QUARANTINED,
-    SMALL_BYTES,
+    PROTECTED_SIZE_BYTES,
     DropReason,
+    EvictionRank,
     PoolLimits,
-    Rank,
     Refusal,
-    worse_than,
+    eviction_candidates,
 )
 from tests.node.txpool.factory import ALICE, BOB, CAROL, RICH, Bench, hash_of, tx
 
@@ -30,7 +30,7 @@ def test_a_transaction_with_the_next_nonce_is_executable() -> None:
     assert bench.pool.next_nonce(BOB) is None
 
 
-def test_a_missing_nonce_holds_back_what_lies_above_until_it_comes() -> None:
+def test_transactions_after_a_nonce_gap_wait_until_it_is_filled() -> None:
     bench = Bench()
     zero, one, two = tx(ALICE, 0), tx(ALICE, 1), tx(ALICE, 2)
     assert bench.add(two, one) == ["", ""]
@@ -43,7 +43,7 @@ def test_a_missing_nonce_holds_back_what_lies_above_until_it_comes() -> None:
     assert bench.selected() == [hash_of(zero), hash_of(one), hash_of(two)]
 
 
-def test_the_same_transaction_twice_is_already_known() -> None:
+def test_duplicate_transaction_is_rejected_as_already_known() -> None:
     bench = Bench()
     first = tx(ALICE, 0)
     assert bench.add(first, first) == ["", "already known"]
@@ -51,7 +51,7 @@ def test_the_same_transaction_twice_is_already_known() -> None:
     assert len(bench.pool) == 1
 
 
-def test_a_used_nonce_is_too_low_and_says_which_is_next() -> None:
+def test_nonce_too_low_error_names_the_next_nonce() -> None:
     bench = Bench()
     bench.accounts[ALICE] = (5, RICH)
     info, raw = tx(ALICE, 4)
@@ -60,14 +60,14 @@ def test_a_used_nonce_is_too_low_and_says_which_is_next() -> None:
     assert result.admissions[0].message == ("nonce too low: next nonce 5, tx nonce 4")
 
 
-def test_what_no_block_will_ever_take_is_refused() -> None:
+def test_max_fee_below_lowest_possible_base_fee_is_rejected() -> None:
     bench = Bench()
     bench.base_fee = 10**9
     free, least = tx(ALICE, 0, fee=0), tx(ALICE, 0, fee=LOWEST_BASE_FEE)
     assert bench.add(free, least) == ["transaction underpriced", ""]
 
 
-def test_all_waiting_transactions_of_a_sender_must_be_payable_together() -> None:
+def test_sender_balance_must_cover_all_pooled_transactions() -> None:
     bench = Bench()
     bench.accounts[ALICE] = (0, 2_500)
     assert bench.add(tx(ALICE, 0), tx(ALICE, 1), tx(ALICE, 2)) == [
@@ -81,7 +81,7 @@ def test_all_waiting_transactions_of_a_sender_must_be_payable_together() -> None
     assert unknown.pool.next_nonce(ALICE) is None
 
 
-def test_what_waits_behind_a_gap_gives_way_to_what_fills_it() -> None:
+def test_filling_a_nonce_gap_drops_later_unaffordable_transactions() -> None:
     bench = Bench()
     bench.accounts[ALICE] = (0, 2_500)
     second, third = tx(ALICE, 1), tx(ALICE, 2)
@@ -97,7 +97,7 @@ def test_what_waits_behind_a_gap_gives_way_to_what_fills_it() -> None:
     assert bench.add(tx(ALICE, 0, cost=2_600)) == [Refusal.REPLACEMENT_UNDERPRICED]
 
 
-def test_more_gas_than_a_block_has_is_refused() -> None:
+def test_transaction_above_block_gas_limit_is_rejected() -> None:
     bench = Bench(PoolLimits(transaction_gas=50_000))
     assert bench.add(tx(ALICE, 0, gas=50_001), tx(ALICE, 0, gas=50_000)) == [
         "exceeds block gas limit",
@@ -105,7 +105,7 @@ def test_more_gas_than_a_block_has_is_refused() -> None:
     ]
 
 
-def test_more_bytes_than_a_block_has_are_refused() -> None:
+def test_oversized_transaction_is_rejected() -> None:
     fits, long = tx(ALICE, 0), tx(ALICE, 0)
     bench = Bench(PoolLimits(transaction_bytes=len(fits[1])))
     assert bench.add((long[0], fits[1] + b"."), fits) == ["oversized data", ""]
@@ -119,7 +119,7 @@ def test_a_priority_fee_below_the_minimum_is_underpriced() -> None:
     ]
 
 
-def test_a_sender_has_a_limit_of_its_own() -> None:
+def test_transactions_over_per_sender_limit_are_rejected() -> None:
     bench = Bench(PoolLimits(per_sender=2))
     assert bench.add(tx(ALICE, 0), tx(ALICE, 1), tx(ALICE, 2), tx(BOB, 0)) == [
         "",
@@ -129,7 +129,7 @@ def test_a_sender_has_a_limit_of_its_own() -> None:
     ]
 
 
-def test_gaps_are_limited_by_sender_and_by_share() -> None:
+def test_nonce_gapped_transactions_are_limited_per_sender_and_in_total() -> None:
     limits = PoolLimits(transactions=8, gapped_per_sender=1, gapped_share=0.25)
     bench = Bench(limits)
     assert bench.add(tx(ALICE, 2), tx(ALICE, 3)) == ["", Refusal.GAP_LIMIT]
@@ -139,7 +139,7 @@ def test_gaps_are_limited_by_sender_and_by_share() -> None:
     assert bench.add(tx(b"\x01" * 20, 0)) == [""]
 
 
-def test_inclusion_removes_promotes_and_reports_nothing() -> None:
+def test_new_block_removes_included_and_promotes_queued_transactions() -> None:
     bench = Bench()
     zero, one, three = tx(ALICE, 0), tx(ALICE, 1), tx(ALICE, 3)
     bench.add(zero, one, three)
@@ -159,7 +159,7 @@ def test_inclusion_removes_promotes_and_reports_nothing() -> None:
     assert bench.pool.next_nonce(ALICE) is None
 
 
-def test_a_nonce_above_a_gap_can_be_used_by_a_block() -> None:
+def test_block_can_include_a_transaction_queued_behind_a_nonce_gap() -> None:
     bench = Bench()
     two, five = tx(ALICE, 2), tx(ALICE, 5)
     bench.add(two, five)
@@ -170,7 +170,7 @@ def test_a_nonce_above_a_gap_can_be_used_by_a_block() -> None:
     assert bench.pool.counts == (2, 0)
 
 
-def test_what_its_sender_can_no_longer_pay_is_dropped_with_that_reason() -> None:
+def test_new_block_drops_transaction_its_sender_can_no_longer_pay() -> None:
     bench = Bench()
     cheap, dear, last = tx(ALICE, 0), tx(ALICE, 1, cost=9_000), tx(ALICE, 2)
     bench.add(cheap, dear, last)
@@ -181,7 +181,7 @@ def test_what_its_sender_can_no_longer_pay_is_dropped_with_that_reason() -> None
     assert bench.pool.counts == (1, 1)
 
 
-def test_accounts_read_before_the_last_block_do_not_turn_the_pool_back() -> None:
+def test_stale_account_state_does_not_lower_the_pool_nonce() -> None:
     bench = Bench()
     bench.add(tx(ALICE, 0), tx(ALICE, 1))
     bench.pool.on_block([], [(ALICE, 1, RICH)], 10)
@@ -189,7 +189,7 @@ def test_accounts_read_before_the_last_block_do_not_turn_the_pool_back() -> None
     assert bench.pool.next_nonce(ALICE) == 2
 
 
-def test_accounts_read_after_a_missed_block_bring_the_pool_forward() -> None:
+def test_newer_account_state_drops_transactions_with_used_nonces() -> None:
     bench = Bench()
     old = tx(ALICE, 0)
     bench.add(old)
@@ -199,7 +199,7 @@ def test_accounts_read_after_a_missed_block_bring_the_pool_forward() -> None:
     assert bench.pool.counts == (1, 0)
 
 
-def test_a_quarantined_transaction_leaves_and_never_comes_back() -> None:
+def test_quarantined_transaction_is_removed_and_not_readmitted() -> None:
     bench = Bench()
     bad, next_one = tx(ALICE, 0), tx(ALICE, 1)
     bench.add(bad, next_one)
@@ -212,7 +212,7 @@ def test_a_quarantined_transaction_leaves_and_never_comes_back() -> None:
     assert bench.pool.counts == (2, 0)
 
 
-def test_the_memory_of_quarantine_is_bounded() -> None:
+def test_quarantine_list_is_bounded() -> None:
     bench = Bench()
     first = tx(ALICE, 0)
     bench.pool.quarantine(hash_of(first), "old")
@@ -221,7 +221,7 @@ def test_the_memory_of_quarantine_is_bounded() -> None:
     assert bench.add(first) == [""]
 
 
-def test_lifetimes_end_with_a_trace_and_gapped_ones_end_sooner() -> None:
+def test_nonce_gapped_transactions_expire_sooner_than_executable_ones() -> None:
     limits = PoolLimits(lifetime_ms=100_000, gapped_lifetime_ms=50_000)
     bench = Bench(limits)
     ready, gapped = tx(ALICE, 0), tx(BOB, 1)
@@ -236,7 +236,7 @@ def test_lifetimes_end_with_a_trace_and_gapped_ones_end_sooner() -> None:
     assert len(bench.pool) == 0
 
 
-def test_what_an_expired_one_leaves_behind_a_gap_keeps_to_the_limit_of_gaps() -> None:
+def test_expiry_that_creates_a_nonce_gap_enforces_the_gap_limit() -> None:
     limits = PoolLimits(transactions=8, gapped_share=0.25, lifetime_ms=10_000)
     bench = Bench(limits)
     first, *others = [tx(ALICE, nonce) for nonce in range(6)]
@@ -251,7 +251,7 @@ def test_what_an_expired_one_leaves_behind_a_gap_keeps_to_the_limit_of_gaps() ->
     assert bench.pool.counts == (0, 2)
 
 
-def test_look_ups_by_hash_by_age_and_by_sender() -> None:
+def test_pool_supports_lookup_by_hash_age_and_sender() -> None:
     bench = Bench()
     zero, two, other = tx(ALICE, 0), tx(ALICE, 2), tx(BOB, 0)
     bench.add(two, zero, other)
@@ -280,7 +280,7 @@ DAVE = Address(b"\xdd" * 20)
 FOUR = PoolLimits(transactions=4)
 
 
-def test_a_better_paid_transaction_takes_the_place_of_the_worst() -> None:
+def test_higher_fee_transaction_evicts_another_from_a_full_pool() -> None:
     bench = Bench(FOUR)
     low = tx(BOB, 0, fee=1)
     bench.add(tx(ALICE, 0, fee=5), tx(ALICE, 1, fee=5), low, tx(BOB, 1, fee=7))
@@ -291,7 +291,7 @@ def test_a_better_paid_transaction_takes_the_place_of_the_worst() -> None:
     assert hash_of(low) in bench.pool
 
 
-def test_nobody_leaves_for_an_equal_or_worse() -> None:
+def test_full_pool_rejects_transaction_with_equal_or_lower_fee() -> None:
     bench = Bench(FOUR)
     bench.add(*(tx(Address(bytes([n]) * 20), 0) for n in range(4)))
     bench.accounts |= {Address(bytes([n]) * 20): (0, RICH) for n in range(5)}
@@ -301,7 +301,7 @@ def test_nobody_leaves_for_an_equal_or_worse() -> None:
     assert bench.dropped == []
 
 
-def test_at_one_price_a_flood_makes_room_for_a_newcomer() -> None:
+def test_new_sender_evicts_flooding_sender_at_equal_fee() -> None:
     bench = Bench(FOUR)
     flood = [tx(ALICE, nonce) for nonce in range(4)]
     bench.add(*flood)
@@ -311,7 +311,7 @@ def test_at_one_price_a_flood_makes_room_for_a_newcomer() -> None:
     assert bench.add(tx(ALICE, 3)) == ["txpool is full"]
 
 
-def test_who_leaves_for_another_of_its_batch_is_refused_and_not_dropped() -> None:
+def test_transaction_evicted_within_its_own_batch_is_reported_rejected() -> None:
     bench = Bench(FOUR)
     waiting = [tx(ALICE, nonce) for nonce in range(3)]
     bench.add(*waiting)
@@ -323,7 +323,7 @@ def test_who_leaves_for_another_of_its_batch_is_refused_and_not_dropped() -> Non
     assert bench.dropped == [(hash_of(waiting[-1]), "EVICTED")]
 
 
-def test_at_one_price_only_who_holds_more_than_twice_as_much_gives_way() -> None:
+def test_equal_fee_eviction_spares_senders_with_similar_counts() -> None:
     """Senders with similar numbers of transactions do not evict each other."""
     bench = Bench(PoolLimits(transactions=6))
     bench.add(*(tx(ALICE, nonce) for nonce in range(4)), tx(BOB, 0), tx(CAROL, 0))
@@ -331,7 +331,7 @@ def test_at_one_price_only_who_holds_more_than_twice_as_much_gives_way() -> None
     assert bench.dropped == []
 
 
-def test_gapped_transactions_leave_before_executable_ones() -> None:
+def test_nonce_gapped_transactions_are_evicted_before_executable_ones() -> None:
     bench = Bench(PoolLimits(transactions=4, gapped_share=0.5))
     gapped = tx(ALICE, 5, fee=100)
     bench.add(gapped, tx(BOB, 0, fee=1), tx(BOB, 1, fee=1), tx(BOB, 2, fee=1))
@@ -339,7 +339,7 @@ def test_gapped_transactions_leave_before_executable_ones() -> None:
     assert bench.dropped == [(hash_of(gapped), "EVICTED")]
 
 
-def test_a_full_pool_has_no_room_for_the_flood_that_fills_it() -> None:
+def test_sender_that_fills_the_pool_cannot_add_more() -> None:
     bench = Bench(FOUR)
     assert bench.add(*(tx(ALICE, nonce) for nonce in range(6))) == [
         *[""] * 4,
@@ -348,7 +348,7 @@ def test_a_full_pool_has_no_room_for_the_flood_that_fills_it() -> None:
     ]
 
 
-def test_bytes_are_a_limit_too() -> None:
+def test_pool_enforces_its_byte_limit() -> None:
     bench = Bench(PoolLimits(bytes=20))
     ten = b"x" * 10
     assert bench.add((tx(ALICE, 0)[0], ten), (tx(BOB, 0)[0], ten)) == ["", ""]
@@ -358,7 +358,7 @@ def test_bytes_are_a_limit_too() -> None:
     assert bench.pool.size_bytes <= bench.pool.limits.bytes
 
 
-def test_one_search_frees_a_bounded_part() -> None:
+def test_eviction_frees_a_configured_share_of_the_pool() -> None:
     bench = Bench(PoolLimits(transactions=64, evict_share=0.125))
     bench.add(*(tx(ALICE, nonce) for nonce in range(64)))
     bench.add(tx(BOB, 0))
@@ -367,17 +367,17 @@ def test_one_search_frees_a_bounded_part() -> None:
     assert bench.pool.next_nonce(ALICE) == 56
 
 
-def test_a_search_in_vain_is_not_made_again_before_the_next_block(monkeypatch) -> None:
+def test_failed_eviction_search_is_not_repeated_until_next_block(monkeypatch) -> None:
     """The search visits all senders, so it must not run for every
     rejected transaction.
     """
     searches: list[int] = []
 
-    def counted(newcomer: Rank, *others: Any) -> Iterator[Any]:
+    def counted(newcomer: EvictionRank, *others: Any) -> Iterator[Any]:
         searches.append(newcomer[1])
-        return worse_than(newcomer, *others)
+        return eviction_candidates(newcomer, *others)
 
-    monkeypatch.setattr(pool, "worse_than", counted)
+    monkeypatch.setattr(pool, "eviction_candidates", counted)
     bench = Bench(FOUR)
     bench.accounts[DAVE] = 0, RICH
     bench.add(*(tx(who, 0, fee=5) for who in (ALICE, BOB, CAROL)), tx(BOB, 1, fee=5))
@@ -395,7 +395,7 @@ def test_a_search_in_vain_is_not_made_again_before_the_next_block(monkeypatch) -
     assert searches == [5, 6, 5, 5]
 
 
-def test_a_search_in_vain_keeps_nobody_out_for_whom_the_worst_would_leave() -> None:
+def test_failed_eviction_search_does_not_block_a_higher_fee() -> None:
     bench = Bench(FOUR)
     bench.add(tx(ALICE, 0, fee=5), tx(ALICE, 1, fee=5), tx(BOB, 0, fee=9))
     bench.add(tx(BOB, 1, fee=9))
@@ -409,7 +409,7 @@ def test_a_search_in_vain_keeps_nobody_out_for_whom_the_worst_would_leave() -> N
 HALF_RESERVED = PoolLimits(transactions=8, reserved_share=0.5)
 
 
-def test_a_newcomer_finds_room_beside_an_accepted_flood() -> None:
+def test_new_sender_is_admitted_despite_a_local_flood() -> None:
     bench = Bench(HALF_RESERVED)
     bench.accounts[DAVE] = 0, RICH
     bench.add(*(tx(ALICE, nonce) for nonce in range(4)), is_local=True)
@@ -421,7 +421,7 @@ def test_a_newcomer_finds_room_beside_an_accepted_flood() -> None:
     assert bench.dropped == []
 
 
-def test_a_client_takes_one_place_of_the_flood_that_peers_sent() -> None:
+def test_local_submission_evicts_one_transaction_of_a_peer_flood() -> None:
     bench = Bench(HALF_RESERVED)
     flood = [tx(ALICE, nonce) for nonce in range(8)]
     bench.add(*flood)
@@ -429,7 +429,7 @@ def test_a_client_takes_one_place_of_the_flood_that_peers_sent() -> None:
     assert bench.dropped == [(hash_of(flood[-1]), "EVICTED")]
 
 
-def test_what_was_accepted_here_gives_way_to_a_higher_price() -> None:
+def test_local_transaction_is_evicted_only_for_a_higher_fee() -> None:
     bench = Bench(PoolLimits(transactions=4, reserved_share=0))
     flood = [tx(ALICE, nonce) for nonce in range(4)]
     bench.add(*flood, is_local=True)
@@ -437,16 +437,16 @@ def test_what_was_accepted_here_gives_way_to_a_higher_price() -> None:
     assert bench.dropped == [(hash_of(flood[-1]), "EVICTED")]
 
 
-def test_one_that_overtook_its_predecessor_stays_unless_it_is_large() -> None:
+def test_local_nonce_gapped_transaction_is_evicted_only_if_large() -> None:
     bench = Bench(PoolLimits(transactions=2, reserved_share=0, gapped_share=1))
-    small = tx(ALICE, 1)[0], bytes(SMALL_BYTES)
-    large = tx(BOB, 1)[0], bytes(SMALL_BYTES + 1)
+    small = tx(ALICE, 1)[0], bytes(PROTECTED_SIZE_BYTES)
+    large = tx(BOB, 1)[0], bytes(PROTECTED_SIZE_BYTES + 1)
     bench.add(small, large, is_local=True)
     assert bench.add(tx(CAROL, 0), tx(CAROL, 1)) == ["", "txpool is full"]
     assert bench.dropped == [(hash_of(large), "EVICTED")]
 
 
-def test_overdue_is_what_was_accepted_here_long_ago_and_could_be_in_a_block() -> None:
+def test_overdue_lists_only_old_executable_local_transactions() -> None:
     bench = Bench()
     included, waiting, gapped = tx(ALICE, 0), tx(ALICE, 1), tx(ALICE, 3)
     bench.add(included, waiting, gapped, is_local=True)
@@ -454,13 +454,13 @@ def test_overdue_is_what_was_accepted_here_long_ago_and_could_be_in_a_block() ->
     bench.at_ms = 1
     bench.add(tx(CAROL, 0), is_local=True)
     bench.pool.on_block([hash_of(included)], [(ALICE, 1, RICH)], 1)
-    assert list(bench.pool.overdue(0)) == [hash_of(waiting)]
+    assert list(bench.pool.overdue_hashes(0)) == [hash_of(waiting)]
 
 
 # These tests cover replacing a pending transaction.
 
 
-def test_ten_percent_more_on_both_fees_replaces_with_a_trace() -> None:
+def test_ten_percent_bump_on_both_fees_replaces_transaction() -> None:
     bench = Bench()
     old, new = tx(ALICE, 0, fee=100, tip=10), tx(ALICE, 0, fee=110, tip=11)
     bench.add(old, tx(ALICE, 1))
@@ -474,7 +474,7 @@ def test_ten_percent_more_on_both_fees_replaces_with_a_trace() -> None:
     assert hash_of(old) not in bench.pool
 
 
-def test_less_than_ten_percent_on_either_fee_is_underpriced() -> None:
+def test_replacement_with_under_ten_percent_fee_bump_is_rejected() -> None:
     bench = Bench()
     bench.add(tx(ALICE, 0, fee=100, tip=10))
     for fee, tip in ((109, 11), (110, 10), (100, 10), (200, 9)):
@@ -483,14 +483,14 @@ def test_less_than_ten_percent_on_either_fee_is_underpriced() -> None:
         ]
 
 
-def test_one_wei_on_one_wei_is_enough_but_nothing_on_nothing_is_not() -> None:
+def test_replacement_needs_a_fee_bump_of_at_least_one_wei() -> None:
     bench = Bench()
     bench.add(tx(ALICE, 0, fee=1), tx(BOB, 0, fee=0))
     assert bench.add(tx(ALICE, 0, fee=2)) == [""]
     assert bench.add(tx(BOB, 0, fee=0)) == ["replacement transaction underpriced"]
 
 
-def test_a_replacement_must_be_payable_beside_the_others() -> None:
+def test_replacement_must_be_affordable_with_other_pooled_transactions() -> None:
     bench = Bench()
     bench.accounts[ALICE] = (0, 5_000)
     bench.add(tx(ALICE, 0, cost=2_000), tx(ALICE, 1, cost=2_000))
@@ -498,7 +498,7 @@ def test_a_replacement_must_be_payable_beside_the_others() -> None:
     assert bench.add(dear, fits) == ["insufficient funds for gas * price + value", ""]
 
 
-def test_with_a_zero_base_fee_a_wei_more_on_one_fee_is_enough() -> None:
+def test_one_wei_bump_replaces_transaction_when_base_fee_is_zero() -> None:
     bench = Bench(zero_base_fee=True)
     bench.add(tx(ALICE, 0, fee=1_000, tip=0))
     assert bench.add(tx(ALICE, 0, fee=1_000, tip=1)) == [""]

@@ -8,21 +8,21 @@ from pathlib import Path
 from tests.node.txpool.factory import ALICE, BOB, CAROL, Bench, hash_of, tx
 
 
-def test_the_better_paid_goes_first_whoever_came_first() -> None:
+def test_higher_fee_transaction_is_selected_first() -> None:
     bench = Bench()
     low, high = tx(ALICE, 0, fee=1), tx(BOB, 0, fee=2)
     bench.add(low, high)
     assert bench.selected() == [hash_of(high), hash_of(low)]
 
 
-def test_the_nonce_order_of_a_sender_outranks_the_price() -> None:
+def test_selection_keeps_sender_nonce_order_regardless_of_fee() -> None:
     bench = Bench()
     cheap, dear, middle = tx(ALICE, 0, fee=1), tx(ALICE, 1, fee=9), tx(BOB, 0, fee=5)
     bench.add(cheap, dear, middle)
     assert bench.selected() == [hash_of(middle), hash_of(cheap), hash_of(dear)]
 
 
-def test_the_tip_is_what_the_base_fee_leaves_of_the_max_fee() -> None:
+def test_selection_orders_by_effective_priority_fee() -> None:
     bench = Bench()
     bench.base_fee = 10
     capped = tx(ALICE, 0, fee=12, tip=9)  # The effective tip is 2.
@@ -33,7 +33,7 @@ def test_the_tip_is_what_the_base_fee_leaves_of_the_max_fee() -> None:
     assert bench.selected() == [hash_of(capped), hash_of(plain)]
 
 
-def test_what_does_not_cover_the_base_fee_waits_with_what_follows_it() -> None:
+def test_transaction_below_base_fee_blocks_later_nonces_of_its_sender() -> None:
     bench = Bench()
     bench.add(tx(ALICE, 0, fee=5), tx(ALICE, 1, fee=50))
     bench.base_fee = 6
@@ -42,7 +42,7 @@ def test_what_does_not_cover_the_base_fee_waits_with_what_follows_it() -> None:
     assert bench.pool.has_executable(5)
 
 
-def test_at_one_price_a_flood_does_not_hold_back_a_first_transaction() -> None:
+def test_flooding_sender_does_not_starve_others_at_equal_fee() -> None:
     bench = Bench()
     flood = [tx(ALICE, nonce) for nonce in range(5)]
     honest = tx(BOB, 0)
@@ -50,14 +50,14 @@ def test_at_one_price_a_flood_does_not_hold_back_a_first_transaction() -> None:
     assert bench.selected()[:2] == [hash_of(flood[0]), hash_of(honest)]
 
 
-def test_among_equals_the_earlier_goes_first() -> None:
+def test_equal_fee_transactions_are_selected_in_arrival_order() -> None:
     bench = Bench()
     order = [tx(CAROL, 0), tx(ALICE, 0), tx(BOB, 0)]
     bench.add(*order)
     assert bench.selected() == [hash_of(one) for one in order]
 
 
-def test_a_sender_whose_next_does_not_fit_is_passed_over() -> None:
+def test_selection_skips_sender_whose_next_transaction_does_not_fit() -> None:
     bench = Bench()
     big = tx(ALICE, 0, fee=9, gas=100_000)
     after = tx(ALICE, 1, fee=9)
@@ -70,7 +70,7 @@ def test_a_sender_whose_next_does_not_fit_is_passed_over() -> None:
     assert bench.selected(gas=20_999) == []
 
 
-def test_selecting_takes_nothing_out() -> None:
+def test_selection_does_not_remove_transactions_from_the_pool() -> None:
     bench = Bench()
     bench.add(tx(ALICE, 0))
     assert bench.selected() == bench.selected() != []
@@ -88,7 +88,7 @@ print([digest.hex() for digest in bench.selected()])
 """
 
 
-def test_a_selection_does_not_depend_on_the_order_of_hashing() -> None:
+def test_selection_does_not_depend_on_python_hash_seed() -> None:
     outputs = [
         subprocess.run(
             [sys.executable, "-c", HASHED],

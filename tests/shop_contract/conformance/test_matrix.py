@@ -6,7 +6,7 @@ The contract and the rules must give the same result, balances and stock.
 import pytest
 
 from chandlery.shop_contract.conformance import ContractAdapter, ModelAdapter
-from chandlery.shop_contract.conformance.runner import Run, take_opening
+from chandlery.shop_contract.conformance.runner import VectorRun, run_setup_steps
 from chandlery.shop_contract.rules.orders import Action
 from chandlery.shop_contract.rules.reasons import CLAIM_WINDOW_S, DELIVERY_WINDOW_S
 from tests.shop_contract.chain_shop import EvmShop
@@ -33,16 +33,16 @@ def brought_to(status: str, wait_s: int) -> tuple[EvmShop, ModelAdapter]:
     """
     chain, model = EvmShop(), ModelAdapter()
     for shop in (ContractAdapter(chain), model):
-        take_opening(shop)
-        run = Run(shop)
-        run.perform({**PLACED, "reference": "a"})
-        run.perform({**PLACED, "by": "bob", "reference": "b"})
+        run_setup_steps(shop)
+        run = VectorRun(shop)
+        run.perform_operation({**PLACED, "reference": "a"})
+        run.perform_operation({**PLACED, "by": "bob", "reference": "b"})
         for step, by in WAYS[status]:
             if step == "wait":
-                run.perform({"op": "wait", "seconds": by})
+                run.perform_operation({"op": "wait", "seconds": by})
             else:
-                run.perform({"op": step, "by": by, "order": "a"})
-        assert run.observe("status", "a") == status
+                run.perform_operation({"op": step, "by": by, "order": "a"})
+        assert run.read_shop_value("status", "a") == status
         shop.wait(wait_s)
     return chain, model
 
@@ -60,7 +60,9 @@ def standing(shop: ContractAdapter | ModelAdapter) -> dict[str, object]:
 
 @pytest.mark.parametrize("wait_s", WAITS)
 @pytest.mark.parametrize("status", WAYS)
-def test_the_contract_does_what_the_rules_say(status: str, wait_s: int) -> None:
+def test_contract_matches_the_model_for_every_action_and_actor(
+    status: str, wait_s: int
+) -> None:
     chain, model = brought_to(status, wait_s)
     before = chain.evm
     orders = list(model.shop.orders)

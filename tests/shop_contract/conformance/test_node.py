@@ -4,12 +4,15 @@ import pytest
 from eth_account import Account
 
 from chandlery.shop_contract.conformance import (
+    ConformanceVector,
     ContractAdapter,
-    Vector,
     load_vectors,
     run_vector,
 )
-from chandlery.shop_contract.conformance.adapter import ABILITIES, NodeBackend
+from chandlery.shop_contract.conformance.adapter import (
+    REAL_CHAIN_CAPABILITIES,
+    NodeBackend,
+)
 from chandlery.shop_contract.jsonrpc import ShopError
 from tests.shop_contract.rpc_node import RpcNode
 
@@ -25,19 +28,21 @@ CHOSEN = {
 VECTORS = [vector for vector in load_vectors() if vector.name in CHOSEN]
 
 
-def test_the_chosen_vectors_exist() -> None:
+def test_selected_vectors_exist_and_can_run_on_a_real_chain() -> None:
     assert len(VECTORS) == len(CHOSEN)
-    assert all(vector.needs <= ABILITIES for vector in VECTORS)
+    assert all(vector.needs <= REAL_CHAIN_CAPABILITIES for vector in VECTORS)
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=str)
-def test_the_shop_on_a_node_answers_as_the_vector_says(vector: Vector) -> None:
+def test_shop_passes_the_vectors_over_json_rpc(vector: ConformanceVector) -> None:
     with RpcNode() as node:
-        adapter = ContractAdapter(NodeBackend(node.url, ACCOUNTS), ABILITIES)
+        adapter = ContractAdapter(
+            NodeBackend(node.url, ACCOUNTS), REAL_CHAIN_CAPABILITIES
+        )
         assert run_vector(vector, adapter) == []
 
 
-def test_too_few_accounts_are_told() -> None:
+def test_too_few_funded_accounts_raise_a_shop_error() -> None:
     with RpcNode() as node:
         backend = NodeBackend(node.url, ACCOUNTS[:1])
         with pytest.raises(ShopError, match="more funded accounts"):

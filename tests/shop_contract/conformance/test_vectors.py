@@ -5,14 +5,14 @@ from typing import Any
 import pytest
 
 from chandlery.shop_contract.conformance import (
+    ConformanceVector,
     ContractAdapter,
     ModelAdapter,
-    Vector,
     load_vectors,
     run_vector,
 )
 from chandlery.shop_contract.conformance.random_vectors import made_vector
-from chandlery.shop_contract.conformance.runner import parse_vectors, whole
+from chandlery.shop_contract.conformance.runner import parse_integer, parse_vectors
 from chandlery.shop_contract.rules import Action, Reason
 from tests.shop_contract.chain_shop import EvmShop
 
@@ -23,18 +23,20 @@ OUT_OF_REACH = {Reason.PAYMENT_FAILED, Reason.INVALID_ACCOUNT}
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=str)
-def test_the_rules_answer_as_the_vector_says(vector: Vector) -> None:
+def test_reference_model_passes_the_conformance_vectors(
+    vector: ConformanceVector,
+) -> None:
     assert run_vector(vector, ModelAdapter()) == []
 
 
 @pytest.mark.parametrize(
     "vector", [v for v in VECTORS if v.needs <= ContractAdapter.ABILITIES], ids=str
 )
-def test_the_contract_answers_as_the_vector_says(vector: Vector) -> None:
+def test_contract_passes_the_conformance_vectors(vector: ConformanceVector) -> None:
     assert run_vector(vector, ContractAdapter(EvmShop())) == []
 
 
-def test_every_reason_is_provoked_by_some_vector() -> None:
+def test_vectors_cover_every_reachable_rejection_reason() -> None:
     expected = {
         step["expect"].removeprefix("rejected: ")
         for vector in VECTORS
@@ -44,7 +46,7 @@ def test_every_reason_is_provoked_by_some_vector() -> None:
     assert expected == set(Reason) - OUT_OF_REACH
 
 
-def test_the_contract_runs_all_vectors_but_those_of_two_steps() -> None:
+def test_contract_skips_only_the_two_step_payment_vectors() -> None:
     left_out = [v for v in VECTORS if not v.needs <= ContractAdapter.ABILITIES]
     assert {v.name.split(":")[0] for v in left_out} == {"two_steps"}
 
@@ -55,13 +57,13 @@ LENGTH = 50
 SEEDS = range(8)
 
 
-def test_a_seed_stands_for_its_vector() -> None:
+def test_random_vector_is_deterministic_for_a_seed() -> None:
     assert made_vector(7, 30) == made_vector(7, 30)
     assert made_vector(7, 30) != made_vector(8, 30)
 
 
 @pytest.mark.slow
-def test_every_operation_is_drawn_and_both_taken_and_refused() -> None:
+def test_random_vectors_include_accepted_and_rejected_operations() -> None:
     steps = [s for seed in range(60) for s in made_vector(seed, 60, True).steps]
     taken = {step["op"] for step in steps if "expect" not in step}
     refused = {step["op"] for step in steps if "expect" in step}
@@ -72,12 +74,12 @@ def test_every_operation_is_drawn_and_both_taken_and_refused() -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.slow
-def test_the_contract_answers_as_the_rules_do(seed: int) -> None:
+def test_contract_matches_the_reference_model_on_random_vectors(seed: int) -> None:
     vector = made_vector(seed, LENGTH)
     assert run_vector(vector, ContractAdapter(EvmShop())) == []
 
 
-def test_the_answers_are_the_rules_own() -> None:
+def test_reference_model_passes_its_own_random_vectors() -> None:
     assert run_vector(made_vector(1, LENGTH, True), ModelAdapter()) == []
 
 
@@ -102,14 +104,16 @@ def parse(step: dict[str, Any]) -> None:
         ),
     ],
 )
-def test_a_field_that_asks_nothing_is_refused(step: dict[str, Any], told: str) -> None:
+def test_vector_step_with_an_invalid_field_is_rejected(
+    step: dict[str, Any], told: str
+) -> None:
     parse(PLACE)
     with pytest.raises(ValueError, match=told):
         parse(step)
 
 
 @pytest.mark.parametrize("value", [1.5, True, "1_000", "\u0661", "1.0", None])
-def test_only_whole_numbers_are_numbers(value: object) -> None:
-    assert (whole("-3"), whole(3)) == (-3, 3)
+def test_vector_numbers_must_be_integers(value: object) -> None:
+    assert (parse_integer("-3"), parse_integer(3)) == (-3, 3)
     with pytest.raises(ValueError, match="must be integers"):
-        whole(value)
+        parse_integer(value)

@@ -35,7 +35,7 @@ def test_every_design_of_the_default_catalogue_is_on_sale() -> None:
         assert isinstance(quote(catalogue.sku(design), 1), Quote)
 
 
-def test_a_price_is_that_of_shape_and_size_and_the_scents_surcharge() -> None:
+def test_design_price_is_base_price_plus_scent_surcharge() -> None:
     catalogue = default_catalogue()
     shape, size = catalogue.shapes.index("jar"), catalogue.sizes.index("large")
     scent = catalogue.scents.index("honey")
@@ -44,7 +44,7 @@ def test_a_price_is_that_of_shape_and_size_and_the_scents_surcharge() -> None:
     assert sku.price == 12_000_000_000_000_000 + 600_000_000_000_000
 
 
-def test_options_beyond_the_lists_are_unknown() -> None:
+def test_out_of_range_option_index_is_an_unknown_option() -> None:
     catalogue = default_catalogue()
     for design in (Design(5, 0, 0), Design(0, 3, 0), Design(0, 0, 6), Design(-1, 0, 0)):
         assert catalogue.sku(design) is None
@@ -58,18 +58,18 @@ def test_an_option_without_price_is_known_but_not_for_sale() -> None:
     assert quote(sku, 1) == Rejected(Reason.NOT_FOR_SALE)
 
 
-def test_the_greatest_total_fits_its_column() -> None:
+def test_maximum_order_total_fits_its_storage_types() -> None:
     assert MAX_PRICE * MAX_QUANTITY < 2**128 < 10**39
     sku = Sku(Design(0, 0, 0), MAX_PRICE, MAX_STOCK)
     assert quote(sku, MAX_QUANTITY) == Quote(MAX_PRICE, MAX_PRICE * MAX_QUANTITY)
 
 
-def test_a_negative_quantity_is_none_at_all() -> None:
+def test_negative_quantity_is_rejected_as_zero_quantity() -> None:
     sku = Sku(Design(0, 0, 0), 5, 10)
     assert quote(sku, -1) == Rejected(Reason.ZERO_QUANTITY)
 
 
-def test_a_document_that_is_no_catalogue_is_refused_by_name() -> None:
+def test_invalid_catalogue_error_names_the_problem() -> None:
     without_sizes = document()
     del without_sizes["sizes"]
     with pytest.raises(ValueError, match="sizes"):
@@ -100,7 +100,7 @@ def put(path: str, value: object) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("price", ["5000", " 5000 ", 5000, 5e3])
-def test_a_price_is_what_was_written(price: object) -> None:
+def test_catalogue_price_is_parsed_exactly_in_every_notation(price: object) -> None:
     catalogue = parse_catalogue(put("base_prices/pillar/small", price))
     assert catalogue.skus[Design(0, 0, 0)].price == 5000
 
@@ -128,12 +128,14 @@ def test_a_price_is_what_was_written(price: object) -> None:
         ("sizes", [f"size {n}" for n in range(17)], "from 1 to 16 names"),
     ],
 )
-def test_what_would_be_misread_is_refused(path: str, value: object, told: str) -> None:
+def test_invalid_catalogue_values_are_rejected(
+    path: str, value: object, told: str
+) -> None:
     with pytest.raises(ValueError, match=told):
         parse_catalogue(put(path, value))
 
 
-def test_a_misspelt_field_is_told_and_one_for_people_is_left_alone() -> None:
+def test_misspelt_catalogue_field_is_reported_and_extra_field_is_ignored() -> None:
     made = put("remarks", "for the winter")
     assert parse_catalogue(made) == default_catalogue()
     made["stock_per_desing"] = made.pop("stock_per_design")

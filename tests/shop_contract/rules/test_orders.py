@@ -12,16 +12,16 @@ from chandlery.shop_contract.rules import (
     Action,
     Actor,
     Design,
-    Moved,
     Order,
     OrderRequest,
     Party,
-    Placed,
-    Premises,
+    PlacedOrder,
+    PurchaseContext,
     Reason,
     Rejected,
     Sku,
     Status,
+    TransitionResult,
     pay,
     purchase,
     redirect,
@@ -29,10 +29,16 @@ from chandlery.shop_contract.rules import (
 )
 from chandlery.shop_contract.rules.catalogue import default_catalogue
 from chandlery.shop_contract.rules.model import ModelShop
-from chandlery.shop_contract.rules.orders import FINAL, RULES, Ownership, accept, offer
+from chandlery.shop_contract.rules.orders import (
+    FINAL_STATUSES,
+    TRANSITION_RULES,
+    Ownership,
+    apply_ownership_acceptance,
+    apply_ownership_offer,
+)
 from chandlery.shop_contract.rules.reasons import (
     CLAIM_WINDOW_S,
-    MAX_BATCH,
+    MAX_BATCH_ORDERS,
     MOULD_WINDOW_S,
 )
 
@@ -43,7 +49,7 @@ MOULDER = Actor("max", frozenset({Party.MOULDER}))
 COURIER = Actor("cora", frozenset({Party.COURIER}))
 STRANGER = Actor("bob")
 ACTORS = (BUYER, OWNER, MOULDER, COURIER, STRANGER)
-OPEN = tuple(status for status in Status if status not in FINAL)
+OPEN = tuple(status for status in Status if status not in FINAL_STATUSES)
 MOMENTS = (
     0,
     DEADLINE_S,
@@ -63,40 +69,48 @@ def order(status: Status) -> Order:
         catalogue_version=7,
         placed_at_s=0,
         status=status,
-        deadline_s=0 if status in FINAL else DEADLINE_S,
+        deadline_s=0 if status in FINAL_STATUSES else DEADLINE_S,
     )
 
 
 def accepted(status: Status, now_s: int, actor: Actor) -> set[Action]:
     found = set()
     for action in Action:
-        if isinstance(transition(order(status), action, actor, now_s), Moved):
+        if isinstance(
+            transition(order(status), action, actor, now_s), TransitionResult
+        ):
             found.add(action)
     return found
 
 
-@pytest.mark.parametrize(("status", "actor"), list(product(FINAL, ACTORS)))
-def test_what_is_final_never_moves(status: Status, actor: Actor) -> None:
+@pytest.mark.parametrize(("status", "actor"), list(product(FINAL_STATUSES, ACTORS)))
+def test_order_in_a_final_status_accepts_no_action(
+    status: Status, actor: Actor
+) -> None:
     for now_s in MOMENTS:
         assert accepted(status, now_s, actor) == set()
 
 
 @pytest.mark.parametrize(("status", "now_s"), list(product(OPEN, MOMENTS)))
-def test_a_stranger_can_do_nothing(status: Status, now_s: int) -> None:
+def test_unrelated_account_cannot_act_on_an_order(status: Status, now_s: int) -> None:
     assert accepted(status, now_s, STRANGER) == set()
 
 
 @pytest.mark.parametrize("status", OPEN)
-def test_nothing_strands(status: Status) -> None:
+def test_buyer_or_owner_can_always_finish_an_overdue_order(status: Status) -> None:
     """After all deadlines, either the buyer or the owner can end the order alone."""
     late = DEADLINE_S + CLAIM_WINDOW_S + 1
     for actor in (BUYER, OWNER):
-        ends = {RULES[action].target for action in accepted(status, late, actor)}
-        assert ends & set(FINAL)
+        ends = {
+            TRANSITION_RULES[action].target for action in accepted(status, late, actor)
+        }
+        assert ends & set(FINAL_STATUSES)
 
 
 @pytest.mark.parametrize("status", OPEN)
-def test_the_shop_moves_forward_only_up_to_the_deadline(status: Status) -> None:
+def test_staff_act_only_before_the_deadline_and_expiry_only_after(
+    status: Status,
+) -> None:
     for actor in (MOULDER, COURIER):
         assert accepted(status, DEADLINE_S + 1, actor) == set()
     for now_s in (0, DEADLINE_S):
@@ -105,7 +119,7 @@ def test_the_shop_moves_forward_only_up_to_the_deadline(status: Status) -> None:
 
 
 @pytest.mark.parametrize("action", Action)
-def test_money_and_candles_go_where_the_order_ends(action: Action) -> None:
+def test_refund_proceeds_and_restock_match_the_new_order_status(action: Action) -> None:
     for status, actor, now_s in product(OPEN, ACTORS, MOMENTS):
         moved = transition(order(status), action, actor, now_s)
         if isinstance(moved, Rejected):
@@ -117,10 +131,10 @@ def test_money_and_candles_go_where_the_order_ends(action: Action) -> None:
         assert moved.refund == (escrowed if given_back else 0)
         unmoulded = status in (Status.PLACED, Status.PAID)
         assert moved.restock == (3 if given_back and unmoulded else 0)
-        assert (moved.order.deadline_s == 0) == (end in FINAL)
+        assert (moved.order.deadline_s == 0) == (end in FINAL_STATUSES)
 
 
-def test_reasons_come_in_one_sequence() -> None:
+def test_rejection_checks_run_in_a_fixed_order() -> None:
     """The checks run in this sequence: order, caller, status, time."""
     late = DEADLINE_S + 1
 
@@ -139,41 +153,43 @@ def test_reasons_come_in_one_sequence() -> None:
 
 
 @pytest.mark.parametrize("amount", [0, 299, 301, -300, 2**256])
-def test_a_payment_that_is_not_the_total_is_rejected(amount: int) -> None:
+def test_payment_other_than_the_order_total_is_rejected(amount: int) -> None:
     answer = pay(order(Status.PLACED), amount, BUYER, 0)
     assert answer == Rejected(Reason.WRONG_PAYMENT)
-    assert isinstance(pay(order(Status.PLACED), 300, BUYER, 0), Moved)
+    assert isinstance(pay(order(Status.PLACED), 300, BUYER, 0), TransitionResult)
 
 
-def test_a_redirect_keeps_status_and_deadline() -> None:
+def test_delivery_address_change_keeps_status_and_deadline() -> None:
     moved = redirect(order(Status.MOULDING), b"sealed", BUYER, 0)
-    assert moved == Moved(order(Status.MOULDING))
+    assert moved == TransitionResult(order(Status.MOULDING))
 
 
 def test_an_account_that_is_buyer_and_courier_has_the_rights_of_both() -> None:
     both = Actor("alice", frozenset({Party.COURIER}))
     late = DEADLINE_S + 1
     assert isinstance(
-        transition(order(Status.SHIPPED), Action.DELIVER, both, late), Moved
+        transition(order(Status.SHIPPED), Action.DELIVER, both, late), TransitionResult
     )
 
 
 # A batch is decided as a whole, with one stock check, one payment and one result.
 
 CHEAP, DEAR = Design(0, 0, 0), Design(0, 1, 1)
-SEEN = Premises(7, False, False, {CHEAP: Sku(CHEAP, 10, 5), DEAR: Sku(DEAR, 25, 9)})
+SEEN = PurchaseContext(
+    7, False, False, {CHEAP: Sku(CHEAP, 10, 5), DEAR: Sku(DEAR, 25, 9)}
+)
 
 
 def want(number: int, quantity: int = 1, design: Design = CHEAP) -> OrderRequest:
     return OrderRequest(design, quantity, 25, number.to_bytes(32, "big"), b"sealed")
 
 
-def test_every_order_is_paid_and_dated() -> None:
+def test_batch_purchase_marks_every_order_paid_with_a_deadline() -> None:
     bought = purchase([want(1, 2), want(2, 1, DEAR)], "alice", SEEN, 45, 100)
     assert isinstance(bought, list)
     assert [placed.take_stock for placed in bought] == [2, 1]
     for placed in bought:
-        assert isinstance(placed, Placed)
+        assert isinstance(placed, PlacedOrder)
         assert placed.order.status is Status.PAID
         assert placed.order.deadline_s == 100 + MOULD_WINDOW_S
         assert placed.order.catalogue_version == 7
@@ -183,7 +199,7 @@ def test_every_order_is_paid_and_dated() -> None:
     ("requests", "payment", "reason"),
     [
         ([], 0, Reason.EMPTY_BATCH),
-        ([want(n) for n in range(1, MAX_BATCH + 2)], 0, Reason.BATCH_TOO_LARGE),
+        ([want(n) for n in range(1, MAX_BATCH_ORDERS + 2)], 0, Reason.BATCH_TOO_LARGE),
         ([want(1, 3), want(2, 3)], 60, Reason.OUT_OF_STOCK),
         ([want(1), want(1)], 20, Reason.ALREADY_PLACED),
         ([want(1), want(2)], 19, Reason.WRONG_PAYMENT),
@@ -192,29 +208,29 @@ def test_every_order_is_paid_and_dated() -> None:
         ([want(1, 0), want(1)], 0, Reason.ZERO_QUANTITY),
     ],
 )
-def test_what_is_wrong_with_a_batch(
+def test_invalid_batch_is_rejected_with_the_matching_reason(
     requests: list[OrderRequest], payment: int, reason: Reason
 ) -> None:
     assert purchase(requests, "alice", SEEN, payment, 100) == Rejected(reason)
 
 
-def test_a_batch_of_sixteen_is_taken() -> None:
-    shelf = {CHEAP: Sku(CHEAP, 10, MAX_BATCH)}
-    requests = [want(number) for number in range(1, MAX_BATCH + 1)]
+def test_batch_of_the_maximum_size_is_accepted() -> None:
+    shelf = {CHEAP: Sku(CHEAP, 10, MAX_BATCH_ORDERS)}
+    requests = [want(number) for number in range(1, MAX_BATCH_ORDERS + 1)]
     seen = replace(SEEN, shelf=shelf)
-    bought = purchase(requests, "alice", seen, 10 * MAX_BATCH, 100)
+    bought = purchase(requests, "alice", seen, 10 * MAX_BATCH_ORDERS, 100)
     assert isinstance(bought, list)
-    assert len(bought) == MAX_BATCH
+    assert len(bought) == MAX_BATCH_ORDERS
 
 
-def test_a_reference_that_the_buyer_used_before_is_refused() -> None:
+def test_batch_with_an_already_used_reference_is_rejected() -> None:
     seen = replace(SEEN, taken=frozenset((want(2).reference,)))
     answer = purchase([want(1), want(2)], "alice", seen, 20, 100)
     assert answer == Rejected(Reason.ALREADY_PLACED)
     assert isinstance(purchase([want(1), want(3)], "alice", seen, 20, 100), list)
 
 
-def test_the_shelf_of_the_caller_is_left_alone() -> None:
+def test_purchase_does_not_mutate_the_stock_passed_in() -> None:
     before = dict(SEEN.shelf)
     purchase([want(1, 2)], "alice", SEEN, 20, 100)
     assert SEEN.shelf == before
@@ -225,25 +241,29 @@ def test_the_shelf_of_the_caller_is_left_alone() -> None:
 REFUSED = Rejected(Reason.NOT_AUTHORIZED)
 
 
-def test_two_steps_and_the_offer_is_used_up() -> None:
-    offered = offer(Ownership("olga"), "olga", "bob")
+def test_ownership_offer_can_be_accepted_only_once() -> None:
+    offered = apply_ownership_offer(Ownership("olga"), "olga", "bob")
     assert offered == Ownership("olga", "bob")
-    taken = accept(offered, "bob")
+    taken = apply_ownership_acceptance(offered, "bob")
     assert taken == Ownership("bob")
-    assert accept(taken, "bob") == REFUSED
+    assert apply_ownership_acceptance(taken, "bob") == REFUSED
 
 
-def test_only_the_owner_offers_and_only_the_heir_accepts() -> None:
+def test_only_the_owner_can_offer_and_only_the_recipient_can_accept() -> None:
     held = Ownership("olga", "bob")
-    assert offer(held, "bob", "bob") == REFUSED
-    assert accept(held, "olga") == accept(held, "carol") == REFUSED
-    assert accept(Ownership("olga"), "olga") == REFUSED
+    assert apply_ownership_offer(held, "bob", "bob") == REFUSED
+    assert (
+        apply_ownership_acceptance(held, "olga")
+        == apply_ownership_acceptance(held, "carol")
+        == REFUSED
+    )
+    assert apply_ownership_acceptance(Ownership("olga"), "olga") == REFUSED
 
 
-def test_an_offer_is_made_to_one_and_can_be_withdrawn() -> None:
+def test_ownership_offer_can_be_replaced_or_withdrawn() -> None:
     held = Ownership("olga", "bob")
-    assert offer(held, "olga", "carol") == Ownership("olga", "carol")
-    assert offer(held, "olga", None) == Ownership("olga")
+    assert apply_ownership_offer(held, "olga", "carol") == Ownership("olga", "carol")
+    assert apply_ownership_offer(held, "olga", None) == Ownership("olga")
 
 
 # The model shop's operations are atomic and conserve money.
@@ -261,7 +281,7 @@ def shop() -> ModelShop:
     return ModelShop(owner="olga", now_s=0, catalogue=default_catalogue())
 
 
-def test_a_rejected_batch_changes_nothing(shop: ModelShop) -> None:
+def test_rejected_batch_leaves_the_shop_state_unchanged(shop: ModelShop) -> None:
     shop.place("alice", request(1), PRICE)
     before = deepcopy(shop)
     for requests, payment, reason in (
@@ -274,12 +294,14 @@ def test_a_rejected_batch_changes_nothing(shop: ModelShop) -> None:
         assert shop == before
 
 
-def test_a_reference_of_the_wrong_length_is_none(shop: ModelShop) -> None:
+def test_reference_of_the_wrong_length_is_rejected_as_missing(shop: ModelShop) -> None:
     short = OrderRequest(Design(0, 0, 0), 1, PRICE, b"short", b"sealed")
     assert shop.place("alice", short, PRICE) == Rejected(Reason.MISSING_REFERENCE)
 
 
-def test_money_goes_from_escrow_to_credit_to_the_pocket(shop: ModelShop) -> None:
+def test_cancelled_order_moves_money_from_escrow_to_withdrawable_credit(
+    shop: ModelShop,
+) -> None:
     shop.place("alice", request(1, quantity=2), 2 * PRICE)
     assert (shop.escrowed, shop.owed) == (2 * PRICE, {})
     shop.act("alice", Action.CANCEL, 1)

@@ -14,10 +14,10 @@ from urllib.parse import urlsplit
 import pytest
 
 from chandlery.central_baseline import daemon
-from chandlery.central_baseline.config import Settings
+from chandlery.central_baseline.config import DeploymentSettings
 from chandlery.common.ports import free_ports
 from chandlery.common.timing import wait_until
-from chandlery.shop_contract.jsonrpc import JsonRpc
+from chandlery.shop_contract.jsonrpc import JsonRpcClient
 from tests.browser import (
     DESKTOP,
     Chromium,
@@ -39,13 +39,13 @@ def chandlery(*words: str | int | Path) -> "subprocess.CompletedProcess[str]":
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
-def caught_up(urls: list[str]) -> JsonRpc:
+def caught_up(urls: list[str]) -> JsonRpcClient:
     """Wait until the first node has caught up with the others, and return its client. A
     page shows a block as soon as the fastest node has it.
     """
-    nodes = [JsonRpc(url) for url in urls]
+    nodes = [JsonRpcClient(url) for url in urls]
 
-    def height(node: JsonRpc) -> int:
+    def height(node: JsonRpcClient) -> int:
         return int(node.call("eth_blockNumber"), 16)
 
     newest = max(map(height, nodes))
@@ -64,7 +64,7 @@ class ChainShop:
     shop: str
 
     @property
-    def rpc(self) -> JsonRpc:
+    def rpc(self) -> JsonRpcClient:
         """Return the first node once it has caught up. All nodes must be running."""
         return caught_up(self.urls)
 
@@ -148,11 +148,11 @@ def ask(url: str, token: str, body: Any = None, method: str = "") -> Any:
 def central_shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CentralShop]:
     """Run a single server with its own PostgreSQL."""
     directory = tmp_path_factory.mktemp("single")
-    daemon.up(Settings("single", directory), UP_TIMEOUT_S)
+    daemon.start_daemon(DeploymentSettings("single", directory), UP_TIMEOUT_S)
     descriptor = json.loads((directory / "descriptor.json").read_text())
     admin = json.loads((directory / "admin.json").read_text())
     yield CentralShop(directory, descriptor["endpoints"][0]["url"], admin)
-    daemon.down(directory)
+    daemon.stop_deployment(directory)
 
 
 @pytest.fixture(scope="session")

@@ -14,7 +14,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
 from typing import Any, Self
 
-from chandlery.common.pages import SECURITY, TYPES
+from chandlery.common.pages import CONTENT_TYPES, SECURITY
 from chandlery.shop_contract.storefront import directory
 
 Lie = Callable[[str, list[Any], Any], Any]
@@ -124,7 +124,7 @@ def _handler(liar: Liar) -> type[BaseHTTPRequestHandler]:
             if not path.is_file():
                 self._reply(b"", "text/plain", 404)
                 return
-            self._reply(path.read_bytes(), TYPES[path.suffix])
+            self._reply(path.read_bytes(), CONTENT_TYPES[path.suffix])
 
         def log_message(self, *_: object) -> None:
             pass

@@ -14,7 +14,7 @@ from typing import Protocol
 
 from selenium.common.exceptions import JavascriptException
 
-from chandlery.bench.running.browser import Enter, Page, Shopper
+from chandlery.bench.running.browser import BrowserUser, PageState, SignIn
 from tests.browser import Chromium, Guest
 from tests.shop_contract.storefront.conftest import CHOOSE
 from tests.shop_contract.storefront.faults import FAULTY_NETWORK
@@ -82,7 +82,7 @@ class Breaks:
         return self.kinds[name][1]
 
 
-class PersistentShopper(Shopper):
+class PersistentShopper(BrowserUser):
     """The customer of `chandlery bench spof --shopper browser`, extended to search the
     page for orders, change their mind and verify the page's messages.
     """
@@ -91,7 +91,7 @@ class PersistentShopper(Shopper):
         self,
         chromium: Chromium,
         address: tuple[str, str],  # the page's URL, and its suffix in a new tab
-        enter: Enter,
+        enter: SignIn,
         truth: Truth,
         breaks: Breaks,
     ) -> None:
@@ -101,14 +101,14 @@ class PersistentShopper(Shopper):
         self._truth = truth
         self._breaks = breaks
         self._before = truth.orders()
-        self.bought = [*self._before]
+        self.order_numbers = [*self._before]
         self.messages: Counter[str] = Counter()
         self.story: list[str] = []  # the steps of the current purchase
         self._clicks, self._has_looked, self._until_s = 0, False, float("inf")
         self.open_tab()
-        while not (self.read() and self.page.find("#who")):
-            self._enter(self)
-            self.visit("account")
+        while not (self.read_page() and self.page.find("#who")):
+            self._sign_in(self)
+            self.navigate("account")
 
     def orders(self) -> dict[int, Candles]:
         """Return this customer's new orders according to the shop's records."""
@@ -122,13 +122,13 @@ class PersistentShopper(Shopper):
         script = {"source": IMPATIENT + FAULTY_NETWORK}
         command = "Page.addScriptToEvaluateOnNewDocument"
         self.driver.execute_cdp_cmd(command, script)
-        self.load(self._fragment)
+        self.reload_page(self._fragment)
 
     def close_tab(self) -> None:
         self._chromium.close_window(self.page.window)
 
     def click_buy(self) -> None:
-        self.fill({}, "#buy")
+        self.submit_form({}, "#buy")
 
     # The customer's actions
 
@@ -139,15 +139,15 @@ class PersistentShopper(Shopper):
         """
         self.wanted, self.story, self._clicks = wanted, [], 0
         self._until_s = time.monotonic() + PURCHASE_S
-        self.act("buy")
+        self.perform_action("buy")
         return self.wanted
 
-    def read(self) -> Page:
+    def read_page(self) -> PageState:
         """Wait until the page is idle and return what it shows."""
         assert time.monotonic() < self._until_s, self._told("nobody tries longer")
         deadline = time.monotonic() + SETTLED_S
         while True:
-            page = super().read()
+            page = super().read_page()
             is_settled = page.is_loaded and not page.is_busy
             is_opening = page.is_shop and not page.title
             if is_settled and not is_opening:
@@ -157,22 +157,22 @@ class PersistentShopper(Shopper):
         self._tell(f"{page.title!r} says {page.said!r}; open: {page.unknown!r}")
         return page
 
-    def named_order(self, page: Page) -> int:
+    def new_order_number(self, page: PageState) -> int:
         """Return the order number that the page shows for these candles, or 0. Either
         result is checked against the shop's records.
         """
         number = 0
         if page.listed:
-            number = next((n for n in page.listed if n not in self.bought), 0)
+            number = next((n for n in page.listed if n not in self.order_numbers), 0)
         elif self.wanted.words in page.text:
-            number = super().named_order(page)
+            number = super().new_order_number(page)
         if number:
             self._check_bought(number)
         else:
             self._check_denials(page)
         return number
 
-    def go_on(self, page: Page) -> None:
+    def advance_checkout(self, page: PageState) -> None:
         """Take the next step that the page advises."""
         dice = self._breaks.dice
         if self._is_certain_no(page) and dice.random() < CHANGES_MIND:
@@ -186,9 +186,9 @@ class PersistentShopper(Shopper):
         elif doubts and not (page.unknown or page.said):
             self._look_under_my_orders()
         else:
-            super().go_on(page)
+            super().advance_checkout(page)
 
-    def order(self) -> None:
+    def submit_order(self) -> None:
         """Select the candles and click the buy button while a fault is injected."""
         wanted = self.wanted
         names = SHAPES[wanted.shape], SIZES[wanted.size], SCENTS[wanted.scent]
@@ -196,26 +196,26 @@ class PersistentShopper(Shopper):
             self.driver.execute_script(CHOOSE, *names)
         except JavascriptException:
             return  # The page has just learned that the shop is closed.
-        self.fill({"#quantity": wanted.quantity}, "#quantity")
+        self.submit_form({"#quantity": wanted.quantity}, "#quantity")
         breaking = self._breaks.draw(is_retry=self._clicks > 0)
         self._tell(f"clicks; {getattr(breaking, '__name__', breaking)}")
         self._clicks, self._has_looked = self._clicks + 1, False
         breaking(self)
 
-    def _look_closer(self, page: Page) -> None:
+    def _look_closer(self, page: PageState) -> None:
         find_out = "#open-purchases [id^=find]"
         if not self.page.find(find_out) or self._breaks.dice.random() > 0.6:
             self._look_under_my_orders()
             return
         there = self._new_orders()
-        self.fill({}, find_out)
-        self.read()
+        self.submit_form({}, find_out)
+        self.read_page()
         if self.page.find("#status [data-event='earlier-not-there']"):
             assert not there, self._told(f"but there is {there}")
 
     def _look_under_my_orders(self) -> None:
         self._has_looked = True
-        self.visit("orders")
+        self.navigate("orders")
 
     # Checks of the page's messages
 
@@ -228,16 +228,16 @@ class PersistentShopper(Shopper):
             time.sleep(LOOK_S)
         told = self._told(f"told {number}, {self.wanted}; there are {found}")
         assert found[number] == self.wanted, told
-        assert found.keys() <= {*self.bought, number}, told
+        assert found.keys() <= {*self.order_numbers, number}, told
 
-    def _check_denials(self, page: Page) -> None:
+    def _check_denials(self, page: PageState) -> None:
         if page.said:
             self.messages[page.reason or page.said[:40]] += 1
         if self._is_certain_no(page):
             there = self._new_orders()
             assert not there, self._told(f"but there is {there}")
 
-    def _is_certain_no(self, page: Page) -> bool:
+    def _is_certain_no(self, page: PageState) -> bool:
         """Return whether the page says that nothing was or will be ordered."""
         denials = ("did nothing", "ordered nothing", "sent nothing", "can arrive any")
         denied = any(words in page.said for words in denials)
@@ -245,7 +245,7 @@ class PersistentShopper(Shopper):
 
     def _new_orders(self) -> dict[int, Candles]:
         found = self._truth.orders()
-        return {n: each for n, each in found.items() if n not in self.bought}
+        return {n: each for n, each in found.items() if n not in self.order_numbers}
 
     def _tell(self, what: str) -> None:
         if not self.story or not self.story[-1].endswith(what):

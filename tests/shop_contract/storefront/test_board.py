@@ -84,7 +84,7 @@ def change_shelf(board: Shopper) -> None:
     assert mentions(notice(board, "shelf-saved"), "prices")
 
 
-def test_the_board_on_chain(
+def test_owner_manages_orders_and_catalogue_on_the_chain_backend(
     chain_shop: ChainShop, buyer: Shopper, visit: Visit
 ) -> None:
     number = place(buyer)
@@ -100,7 +100,7 @@ def test_the_board_on_chain(
     notice(owner, "paid-out")
 
 
-def test_edits_are_kept_until_saved_and_a_wrong_row_is_named(
+def test_catalogue_edits_persist_until_saved_and_invalid_rows_are_named(
     central_shop: CentralShop, visit: Visit
 ) -> None:
     def value(css: str) -> str:
@@ -136,13 +136,17 @@ def test_edits_are_kept_until_saved_and_a_wrong_row_is_named(
     assert central_shop.ask("/api/catalogue", token)["skus"] == before
 
 
-def test_a_customer_sees_no_board(chain_shop: ChainShop, buyer: Shopper) -> None:
+def test_customer_cannot_see_the_staff_board(
+    chain_shop: ChainShop, buyer: Shopper
+) -> None:
     buyer.go("board")
     buyer.wait_for("#staff-only")
     assert buyer.find("#save-shelf") is None
 
 
-def test_the_board_on_central(central_shop: CentralShop, visit: Visit) -> None:
+def test_owner_manages_orders_and_catalogue_on_the_central_backend(
+    central_shop: CentralShop, visit: Visit
+) -> None:
     buyer = visit(central_shop.url + "/", "#account")
     buyer.type("#name", "board.buyer")
     buyer.type("#password", "a long enough password")
@@ -165,7 +169,7 @@ def test_the_board_on_central(central_shop: CentralShop, visit: Visit) -> None:
 
 
 @pytest.mark.parametrize("backend", ["central", "chain"])
-def test_a_new_saved_address_reaches_exactly_the_orders_that_the_page_names(
+def test_saved_address_change_affects_exactly_the_listed_orders(
     request: pytest.FixtureRequest, visit: Visit, backend: str
 ) -> None:
     shop, is_central = request.getfixturevalue(f"{backend}_shop"), backend == "central"

@@ -6,7 +6,7 @@ import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 
-from chandlery.central_baseline.operations import code_for
+from chandlery.central_baseline.operations import request_reset_code
 from chandlery.common.processes.control import call_control
 from chandlery.common.timing import wait_until
 from tests.browser import PHONE
@@ -28,7 +28,7 @@ ADDRESS = "Ada Wick\n12 Tallow Lane"
 PASSWORD = "a long enough password"
 
 
-def test_a_candle_is_bought_with_a_session(
+def test_signed_in_customer_can_buy_a_candle(
     central_shop: CentralShop, visit: Visit
 ) -> None:
     shopper = visit(central_shop.url + "/")
@@ -90,7 +90,7 @@ def test_the_buyer_cancels_and_withdraws_on_a_phone(
         assert shopper.width_overflow() <= 0, view
 
 
-def test_a_wrong_password_and_a_taken_name_are_said(
+def test_page_reports_a_wrong_password_and_a_taken_name(
     central_shop: CentralShop, visit: Visit
 ) -> None:
     shopper = visit(central_shop.url + "/", "#account")
@@ -111,7 +111,7 @@ def test_a_wrong_password_and_a_taken_name_are_said(
     shopper.expect_refusals(409, 401)
 
 
-def test_a_forgotten_password_is_replaced_and_the_account_closed(
+def test_customer_can_reset_the_password_and_close_the_account(
     central_shop: CentralShop, visit: Visit
 ) -> None:
     shopper = visit(central_shop.url + "/", "#account", PHONE)
@@ -121,7 +121,9 @@ def test_a_forgotten_password_is_replaced_and_the_account_closed(
     notice(shopper, "signed-in")
     shopper.click("#leave")
     notice(shopper, "signed-out")
-    code = code_for(central_shop.directory, "Mary.Snuffer@example.org")["code"]
+    code = request_reset_code(central_shop.directory, "Mary.Snuffer@example.org")[
+        "code"
+    ]
     shopper.click("#change summary")
     shopper.type("#password-of", "Mary.Snuffer@example.org")
     shopper.type("#present-password", code)
@@ -141,7 +143,7 @@ def test_a_forgotten_password_is_replaced_and_the_account_closed(
     shopper.expect_refusals(403)
 
 
-def test_the_shop_is_open_where_a_browser_may_store_nothing(
+def test_storefront_works_when_browser_storage_is_blocked(
     central_shop: CentralShop, visit: Visit
 ) -> None:
     """With cookies blocked, Firefox throws on any use of storage."""
@@ -159,7 +161,7 @@ def test_the_shop_is_open_where_a_browser_may_store_nothing(
     assert shopper.text("#price").endswith("0 each")
 
 
-def test_a_second_click_on_the_way_to_the_order_buys_nothing(
+def test_double_click_on_buy_places_only_one_order(
     central_shop: CentralShop, visit: Visit
 ) -> None:
     token = central_shop.customer_token("double-click-")
@@ -181,7 +183,7 @@ def test_a_second_click_on_the_way_to_the_order_buys_nothing(
     assert central_shop.orders(token) == [number]
 
 
-def test_the_page_is_there_without_its_server_and_heals_by_itself(
+def test_page_loads_while_the_server_is_down_and_recovers_automatically(
     central_shop: CentralShop, visit: Visit
 ) -> None:
     descriptor = json.loads((central_shop.directory / "descriptor.json").read_text())
@@ -209,7 +211,7 @@ def is_there(shop: CentralShop) -> bool:
         return False
 
 
-def test_both_worlds_tell_all_steps_of_an_order_and_tabs_share_who_one_is(
+def test_page_shows_all_order_steps_and_tabs_share_the_session(
     central_shop: CentralShop, visit: Visit
 ) -> None:
     shopper = visit(central_shop.url + "/", "", PHONE)
@@ -238,7 +240,7 @@ def test_both_worlds_tell_all_steps_of_an_order_and_tabs_share_who_one_is(
     shopper.expect_refusals(401, 404)
 
 
-def test_a_usual_day_of_delivery_is_told_until_it_has_passed(
+def test_estimated_delivery_date_is_shown_until_it_has_passed(
     in_modules: Callable[..., list[str]],
 ) -> None:
     told = in_modules(

@@ -9,7 +9,7 @@ import pytest
 from eth_account import Account
 
 from chandlery.shop_contract.artifact import decode_result, encode_call, event_topic
-from chandlery.shop_contract.deploy import CHANGE_GAS, Sender
+from chandlery.shop_contract.deploy import GAS_PER_CHANGE, TransactionSender
 from tests.browser import PHONE, Shopper
 from tests.common.wording import figures_in, mentions
 from tests.shop_contract.storefront.conftest import (
@@ -41,9 +41,11 @@ def order_on_chain(shop: ChainShop, number: int) -> dict[str, int]:
 
 def send_as_owner(shop: ChainShop, function: str, *values: object) -> None:
     """Send a transaction as the owner, outside the page."""
-    sender = Sender(shop.rpc, Account.from_key(shop.keys[0]), 30)
+    sender = TransactionSender(shop.rpc, Account.from_key(shop.keys[0]), 30)
     call = encode_call(function, *values)
-    sender.receipt(sender.send(bytes.fromhex(shop.shop[2:]), call, 100 * CHANGE_GAS))
+    sender.receipt(
+        sender.send(bytes.fromhex(shop.shop[2:]), call, 100 * GAS_PER_CHANGE)
+    )
 
 
 def test_a_candle_is_bought_with_the_demo_key(
@@ -90,7 +92,7 @@ def fee_of(shop: ChainShop, number: int) -> float:
     return wei / 10**18 * 2500
 
 
-def test_the_receipt_tells_the_fee_that_was_really_paid(
+def test_receipt_shows_the_transaction_fee_actually_paid(
     chain_shop: ChainShop, buyer: Shopper
 ) -> None:
     design(buyer, "pillar", "small", "none", 1)
@@ -155,7 +157,7 @@ def test_a_receipt_from_the_page_is_verified_offline(
     assert mentions(forged.stdout, "INVALID", "events", "'quantity' is 1")
 
 
-def test_the_buyer_changes_the_address_confirms_and_the_shop_is_paid(
+def test_buyer_can_change_the_address_and_confirm_delivery(
     chain_shop: ChainShop, buyer: Shopper
 ) -> None:
     design(buyer, "pillar", "medium", "vanilla", 1)
@@ -180,7 +182,7 @@ def test_the_buyer_changes_the_address_confirms_and_the_shop_is_paid(
     assert order_on_chain(chain_shop, number)["status"] == 5
 
 
-def test_what_cannot_be_ordered_is_refused_by_name(
+def test_invalid_order_form_is_rejected_with_its_reason(
     chain_shop: ChainShop, visit: Visit
 ) -> None:
     key = chain_shop.keys[5]  # This account has no profile.
@@ -199,7 +201,7 @@ def test_what_cannot_be_ordered_is_refused_by_name(
         notice(shopper, reason)
 
 
-def test_refusals_of_the_contract_are_said_in_plain_words(
+def test_contract_rejections_are_shown_in_plain_language(
     chain_shop: ChainShop, visit: Visit
 ) -> None:
     # Without polling, the page learns of the pause only from the contract's refusal.
@@ -233,7 +235,7 @@ def test_refusals_of_the_contract_are_said_in_plain_words(
     )
 
 
-def test_a_new_demo_key_has_money_and_another_account_is_told_that_it_has_none(
+def test_new_demo_key_is_funded_and_an_empty_account_gets_an_error(
     chain_shop: ChainShop, visit: Visit
 ) -> None:
     shopper = visit(chain_shop.urls[0] + "/shop/", "#account")
@@ -273,7 +275,9 @@ window.ethereum = {
 """
 
 
-def test_a_browser_wallet_signs(chain_shop: ChainShop, visit: Visit) -> None:
+def test_customer_can_buy_with_a_browser_wallet(
+    chain_shop: ChainShop, visit: Visit
+) -> None:
     wallet = WALLET.replace("KEY", chain_shop.keys[2])
     shopper = visit(chain_shop.urls[1] + "/shop/", "#account", before=wallet)
     shopper.click("#wallet")
@@ -292,7 +296,7 @@ def test_a_browser_wallet_signs(chain_shop: ChainShop, visit: Visit) -> None:
     assert order["buyer"] == Account.from_key(chain_shop.keys[2]).address.lower()
 
 
-def test_everything_is_reached_with_the_keyboard_alone(
+def test_purchase_can_be_completed_with_the_keyboard_alone(
     chain_shop: ChainShop, visit: Visit
 ) -> None:
     shopper = visit(chain_shop.urls[0] + "/shop/", f"#key={chain_shop.keys[3]}")
@@ -315,7 +319,7 @@ def test_everything_is_reached_with_the_keyboard_alone(
     assert shopper.focused() == shopper.find("h1[data-view='order']")
 
 
-def test_the_page_fits_a_phone(chain_shop: ChainShop, visit: Visit) -> None:
+def test_no_view_overflows_a_phone_screen(chain_shop: ChainShop, visit: Visit) -> None:
     key = chain_shop.keys[0]
     shopper = visit(chain_shop.urls[0] + "/shop/", f"#key={key}", PHONE)
     for view in ("design", "orders", "account", "board", "about"):
@@ -323,7 +327,9 @@ def test_the_page_fits_a_phone(chain_shop: ChainShop, visit: Visit) -> None:
         assert shopper.width_overflow() <= 0, view
 
 
-def test_every_control_has_a_name(chain_shop: ChainShop, visit: Visit) -> None:
+def test_every_form_control_has_an_accessible_name(
+    chain_shop: ChainShop, visit: Visit
+) -> None:
     shopper = visit(chain_shop.urls[0] + "/shop/", f"#key={chain_shop.keys[0]}")
     for view in ("design", "account", "board", "orders"):
         shopper.go(view)
@@ -354,7 +360,7 @@ window.setInterval = (work, wait) => (intervals.push(wait), start(work, wait));
 """
 
 
-def test_an_open_page_asks_once_a_second_at_most(
+def test_open_page_polls_at_most_once_per_second(
     chain_shop: ChainShop, visit: Visit
 ) -> None:
     owner = f"#key={chain_shop.keys[0]}"
@@ -367,14 +373,16 @@ def test_an_open_page_asks_once_a_second_at_most(
         assert all(isinstance(ms, int) and ms >= 1_000 for ms in waits), (view, waits)
 
 
-def test_a_shop_that_is_not_there_is_said(chain_shop: ChainShop, visit: Visit) -> None:
+def test_page_reports_a_missing_shop_contract(
+    chain_shop: ChainShop, visit: Visit
+) -> None:
     nobody = "0x" + "ab" * 20
     shopper = visit(f"{chain_shop.urls[0]}/shop/?shop={nobody}")
     assert view_of(shopper) == "closed"
     assert "no contract" in shopper.text("#main")
 
 
-def test_a_stranger_buys_with_play_money_and_keeps_it(
+def test_new_visitor_buys_with_play_money_and_keeps_the_demo_account(
     chain_shop: ChainShop, visit: Visit
 ) -> None:
     """A new customer can buy without an account, a key or a wallet."""
@@ -406,7 +414,7 @@ def test_a_stranger_buys_with_play_money_and_keeps_it(
     assert str(buyer).lower() in other.text("#number").lower()
 
 
-def test_what_came_back_is_taken_on_the_orders_own_page(
+def test_refund_can_be_withdrawn_from_the_order_page(
     chain_shop: ChainShop, buyer: Shopper
 ) -> None:
     design(buyer, "jar", "small", "none", 1)
@@ -421,7 +429,9 @@ def test_what_came_back_is_taken_on_the_orders_own_page(
     buyer.wait_for("#timeline .done[data-status='refunded']")
 
 
-def test_a_basket_is_one_payment(chain_shop: ChainShop, buyer: Shopper) -> None:
+def test_basket_is_paid_in_a_single_transaction(
+    chain_shop: ChainShop, buyer: Shopper
+) -> None:
     fill_basket(buyer)
     assert attribute(buyer, "#buy", "data-offer") == "alone"
     assert attribute(buyer, "#buy-basket", "data-offer") == "basket"
@@ -449,7 +459,7 @@ def test_a_basket_is_one_payment(chain_shop: ChainShop, buyer: Shopper) -> None:
 
 
 @pytest.mark.parametrize("size", [(1920, 1080), PHONE])
-def test_what_is_put_into_the_basket_is_seen_at_once_and_found_again(
+def test_added_basket_item_is_shown_immediately_and_can_be_removed(
     chain_shop: ChainShop, visit: Visit, size: tuple[int, int]
 ) -> None:
     shopper = visit(chain_shop.urls[0] + "/shop/", "", size)

@@ -67,7 +67,7 @@ const FATES = ["answered", "lost", "late", "gone", "refused", "away"];
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_retried_until_answered_every_purchase_is_one_order(
+def test_each_retried_purchase_creates_exactly_one_order(
     in_modules: Run, seed: int
 ) -> None:
     script = """
@@ -111,7 +111,7 @@ def test_a_basket_that_grows_between_attempts_orders_each_line_once(
     assert in_modules(SHOP + script, seed) == 100
 
 
-def test_a_line_has_its_key_before_it_is_sent_and_leaves_when_it_is_ordered(
+def test_basket_line_keeps_its_idempotency_key_until_it_is_ordered(
     in_modules: Run,
 ) -> None:
     script = """
@@ -134,7 +134,7 @@ def test_a_line_has_its_key_before_it_is_sent_and_leaves_when_it_is_ordered(
     assert sent == [keys, keys]
 
 
-def test_two_tabs_that_order_at_once_order_one(in_modules: Run) -> None:
+def test_concurrent_checkout_in_two_tabs_places_one_order(in_modules: Run) -> None:
     script = """
         shop.next = () => "lost";
         await Promise.all([pay([candle(1)]), pay([candle(1)], new Checkout(shop))]);
@@ -143,7 +143,7 @@ def test_two_tabs_that_order_at_once_order_one(in_modules: Run) -> None:
     assert in_modules(SHOP + script) == [1, 1]
 
 
-def test_the_attempts_of_a_line_are_bounded(in_modules: Run) -> None:
+def test_stored_attempts_per_basket_line_are_limited(in_modules: Run) -> None:
     script = """
         shop.next = () => "gone";
         for (let n = 0; n < 50; n += 1) await pay([candle(1)]);
@@ -154,7 +154,7 @@ def test_the_attempts_of_a_line_are_bounded(in_modules: Run) -> None:
     assert in_modules(SHOP + script) == [20, [1], []]
 
 
-def test_a_line_does_not_fail_while_another_tab_sends_it_again(in_modules: Run) -> None:
+def test_basket_line_does_not_fail_while_another_tab_retries(in_modules: Run) -> None:
     script = """
         shop.next = () => "gone";
         await pay([candle(1)]);
@@ -171,7 +171,7 @@ def test_a_line_does_not_fail_while_another_tab_sends_it_again(in_modules: Run) 
     assert in_modules(SHOP + script) == [0, 1, 1, []]
 
 
-def test_other_candles_need_consent_while_an_outcome_is_unknown(
+def test_new_purchase_needs_confirmation_while_an_outcome_is_unknown(
     in_modules: Run,
 ) -> None:
     script = """
@@ -189,7 +189,7 @@ def test_other_candles_need_consent_while_an_outcome_is_unknown(
     assert in_modules(SHOP + script) == ["earlier_order_open", [1], 2, []]
 
 
-def test_signing_out_keeps_only_pending_keys_and_shows_them_to_nobody_else(
+def test_sign_out_keeps_only_pending_keys_and_hides_them_from_others(
     in_modules: Run,
 ) -> None:
     script = """
@@ -206,7 +206,7 @@ def test_signing_out_keeps_only_pending_keys_and_shows_them_to_nobody_else(
     assert in_modules(SHOP + script) == [[0, ["pending"]], [], False]
 
 
-def test_what_earlier_releases_stored_is_taken_over(in_modules: Run) -> None:
+def test_checkout_state_from_earlier_releases_is_migrated(in_modules: Run) -> None:
     first, second = "0x" + "5a" * 32, "0x" + "5b" * 32
     design = {"shape": 0, "size": 1, "scent": 2}
     about = json.dumps(["7", {**design, "quantity": 2, "price": "0.0126"}])

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from chandlery.common.timing import wait_until
-from chandlery.shop_contract.jsonrpc import JsonRpc, ShopError
+from chandlery.shop_contract.jsonrpc import JsonRpcClient, ShopError
 from tests.shop_contract.storefront.conftest import (
     Visit,
     chandlery,
@@ -38,7 +38,7 @@ class Continued:
 def height_of(url: str) -> int:
     """Return the node's height, or -1 if it does not respond."""
     try:
-        return int(JsonRpc(url).call("eth_blockNumber"), 16)
+        return int(JsonRpcClient(url).call("eth_blockNumber"), 16)
     except ShopError:
         return -1
 
@@ -68,7 +68,7 @@ def continued(tmp_path: Path) -> Iterator[Continued]:
     running.wait()
 
 
-def test_nothing_is_sold_until_the_shopper_enters_the_record(
+def test_chain_continued_without_quorum_needs_confirmation_before_buying(
     continued: Continued, visit: Visit
 ) -> None:
     shopper = visit(f"{continued.url}/shop/", f"#key={continued.key}")

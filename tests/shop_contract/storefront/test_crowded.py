@@ -72,14 +72,14 @@ return shown;
 """
 
 
-def test_a_node_is_reported_as_out_of_order_only_until_it_responds(
+def test_node_is_reported_as_down_only_until_it_responds(
     in_modules: Callable[..., Any],
 ) -> None:
     assert in_modules(LATE_ANSWER, False) == [True, False]
     assert in_modules(LATE_ANSWER, True) == [True], "a lie is not forgotten"
 
 
-def test_the_shelf_is_one_request_unless_it_has_grown(
+def test_catalogue_loads_in_one_request_unless_it_has_grown(
     in_modules: Callable[..., Any],
 ) -> None:
     first, second, grown, again = in_modules(SHELF, "0x" + "11" * 20)
@@ -89,7 +89,7 @@ def test_the_shelf_is_one_request_unless_it_has_grown(
     assert again == [1, 24, 2]
 
 
-def test_a_busy_node_is_passed_over_and_all_busy_ones_are_asked_again(
+def test_page_skips_busy_nodes_and_retries_when_all_are_busy(
     in_modules: Callable[..., Any],
 ) -> None:
     for status in (429, 503):

@@ -4,10 +4,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from chandlery.common.processes.control import CONTROL_SOCKET, call_control
+from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
 from chandlery.common.timing import wait_until
 from chandlery.shop_contract.artifact import encode_call
-from chandlery.shop_contract.jsonrpc import JsonRpc, ShopError
+from chandlery.shop_contract.jsonrpc import JsonRpcClient, ShopError
 from tests.browser import Shopper
 from tests.shop_contract.storefront.conftest import (
     ChainShop,
@@ -35,7 +35,7 @@ class Node:
     """The node that serves the page."""
 
     def __init__(self, shop: ChainShop) -> None:
-        self._control = shop.directory / CONTROL_SOCKET
+        self._control = shop.directory / CONTROL_SOCKET_FILE
         self._urls = shop.urls
 
     def suffer(self, fault: str) -> None:
@@ -52,7 +52,7 @@ class Node:
 
     def _answers(self) -> bool:
         try:
-            return bool(JsonRpc(self._urls[0], 2).call("eth_chainId"))
+            return bool(JsonRpcClient(self._urls[0], 2).call("eth_chainId"))
         except ShopError:
             return False
 
@@ -92,7 +92,7 @@ def order(shopper: Shopper, quantity: int) -> int:
 @pytest.mark.parametrize(
     ("fault", "by_https"), [("kill", False), ("pause", False), ("pause", True)]
 )
-def test_a_shopper_buys_and_reloads_although_the_pages_node_is_gone(
+def test_customer_can_buy_and_reload_after_the_serving_node_fails(
     chain_shop: ChainShop, visit: Visit, node: Node, fault: str, by_https: bool
 ) -> None:
     """Over HTTPS the page is given no other nodes, and must discover the published

@@ -53,13 +53,17 @@ def buy(shopper: Shopper) -> None:
     assert shopper.find(f"[data-order='{number}']") is not None
 
 
-def test_a_stranger_buys_with_play_money(chain_shop: ChainShop, driver: Any) -> None:
+def test_new_visitor_buys_with_play_money_in_firefox(
+    chain_shop: ChainShop, driver: Any
+) -> None:
     shopper = InFirefox(driver, f"{chain_shop.urls[1]}/shop/")
     shopper.open()
     buy(shopper)
 
 
-def test_who_has_registered_buys(central_shop: CentralShop, driver: Any) -> None:
+def test_registered_customer_can_buy_in_firefox(
+    central_shop: CentralShop, driver: Any
+) -> None:
     shopper = InFirefox(driver, f"{central_shop.url}/")
     shopper.open("#account")
     shopper.type("#name", "fox.wick")

@@ -160,7 +160,9 @@ def quickest_liar(nodes: list[Liar]) -> Iterator[Liar]:
         other.lie = truth
 
 
-def test_no_lie_is_shown(ask: Ask, quickest_liar: Liar) -> None:
+def test_page_shows_correct_data_despite_a_byzantine_node(
+    ask: Ask, quickest_liar: Liar
+) -> None:
     true = ask(FACTS)
     assert "pillar" in true
     for name, lie in LIES.items():
@@ -172,7 +174,7 @@ def test_no_lie_is_shown(ask: Ask, quickest_liar: Liar) -> None:
         assert quickest_liar.lies > 0, name
 
 
-def test_the_quickest_nodes_hide_no_order_by_being_behind(
+def test_lagging_nodes_that_respond_first_cannot_hide_an_order(
     ask: Ask, nodes: list[Liar]
 ) -> None:
     def behind(method: str, parameters: list[Any], answer: Any) -> Any:
@@ -207,7 +209,7 @@ BUYING_LIES = {
 }
 
 
-def test_no_lie_costs_an_order_or_money(
+def test_purchases_succeed_exactly_once_despite_a_byzantine_node(
     ask: Ask, quickest_liar: Liar, chain_shop: ChainShop
 ) -> None:
     before = order_count(chain_shop)

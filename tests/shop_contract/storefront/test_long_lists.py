@@ -53,7 +53,7 @@ def until_shown(shopper: Shopper, goal: int) -> None:
     shopper.until(lambda: len(shown(shopper, "#orders")) == goal, f"{goal} orders")
 
 
-def test_the_newest_of_many_orders_come_first_and_all_can_be_reached(
+def test_order_lists_are_paginated_and_every_order_is_reachable(
     central_shop: CentralShop, visit: Visit
 ) -> None:
     token = central_shop.staff_token("collector-")

@@ -65,7 +65,7 @@ def assert_one_order(shop: CentralShop, token: str, shopper: Shopper) -> None:
     assert shop.orders(token) == [number]
 
 
-def test_what_is_refused_after_a_lost_answer_is_still_bought_once(
+def test_rejected_retry_after_a_lost_response_still_yields_one_order(
     central_shop: CentralShop, visit: Visit, token: str
 ) -> None:
     shopper = come(visit, central_shop, token)
@@ -79,7 +79,7 @@ def test_what_is_refused_after_a_lost_answer_is_still_bought_once(
     assert mentions(said, "this attempt")
 
 
-def test_a_basket_whose_answer_is_lost_is_paid_once(
+def test_basket_with_a_lost_response_is_paid_once(
     central_shop: CentralShop, visit: Visit, token: str
 ) -> None:
     shopper = come(visit, central_shop, token)
@@ -111,7 +111,9 @@ ANSWERS = [
 ]
 
 
-def test_only_the_shops_own_no_is_certain(in_modules: Callable[..., Any]) -> None:
+def test_only_explicit_shop_rejections_count_as_definite_failures(
+    in_modules: Callable[..., Any],
+) -> None:
     found = in_modules(
         """
         const { CentralWorld } = await load("worlds/central");
@@ -139,7 +141,7 @@ def test_only_the_shops_own_no_is_certain(in_modules: Callable[..., Any]) -> Non
     assert found == expected
 
 
-def test_a_session_that_ends_after_a_lost_answer_costs_no_second_order(
+def test_session_expiry_after_a_lost_response_causes_no_duplicate_order(
     central_shop: CentralShop, visit: Visit, token: str
 ) -> None:
     shopper = come(visit, central_shop, token)
@@ -156,7 +158,7 @@ def test_a_session_that_ends_after_a_lost_answer_costs_no_second_order(
     assert_one_order(central_shop, token, shopper)
 
 
-def test_an_unknown_purchase_outlives_a_reload_a_new_price_and_the_tab(
+def test_pending_purchase_survives_reload_price_change_and_a_new_tab(
     central_shop: CentralShop, visit: Visit, token: str
 ) -> None:
     shopper = come(visit, central_shop, token)
@@ -181,7 +183,7 @@ def test_an_unknown_purchase_outlives_a_reload_a_new_price_and_the_tab(
     shopper.until(lambda: not shopper.find(doubt), "the first tab to know")
 
 
-def test_an_answer_that_nobody_could_read_costs_no_second_order(
+def test_failure_to_load_a_placed_order_causes_no_duplicate(
     central_shop: CentralShop, visit: Visit, token: str
 ) -> None:
     shopper = come(visit, central_shop, token)
@@ -197,7 +199,7 @@ def test_an_answer_that_nobody_could_read_costs_no_second_order(
     assert shopper.find("#open-purchases:not([hidden])") is None
 
 
-def test_a_changed_mind_is_no_second_order(
+def test_editing_a_pending_purchase_causes_no_unintended_order(
     central_shop: CentralShop, visit: Visit, token: str
 ) -> None:
     shopper = come(visit, central_shop, token)
@@ -222,7 +224,7 @@ def test_a_changed_mind_is_no_second_order(
     assert shopper.find("#open-purchases:not([hidden])") is None
 
 
-def test_a_browser_that_keeps_nothing_buys_once_and_says_what_that_means(
+def test_browser_without_storage_buys_once_and_shows_a_warning(
     central_shop: CentralShop, visit: Visit, token: str
 ) -> None:
     page = central_shop.url + "/"
@@ -237,7 +239,7 @@ def test_a_browser_that_keeps_nothing_buys_once_and_says_what_that_means(
     assert_one_order(central_shop, token, shopper)
 
 
-def test_what_was_done_without_an_answer_is_shown_and_not_done_again(
+def test_stock_change_with_a_lost_response_is_applied_once(
     central_shop: CentralShop, visit: Visit
 ) -> None:
     owner = central_shop.staff_token("stock-")

@@ -6,7 +6,7 @@ import pytest
 from eth_account import Account
 
 from chandlery.shop_contract.artifact import encode_call
-from chandlery.shop_contract.deploy import Sender
+from chandlery.shop_contract.deploy import TransactionSender
 from tests.browser import Shopper
 from tests.shop_contract.storefront.conftest import (
     ChainShop,
@@ -47,7 +47,7 @@ def choose(shopper: Shopper, quantity: int) -> None:
     shopper.type("#address", "12 Tallow Lane")
 
 
-def test_a_node_that_dies_before_the_receipt_costs_no_second_order(
+def test_node_failure_before_the_receipt_causes_no_duplicate_order(
     chain_shop: ChainShop, shopper: Shopper
 ) -> None:
     before = order_count(chain_shop)
@@ -62,7 +62,7 @@ def test_a_node_that_dies_before_the_receipt_costs_no_second_order(
     assert order_number(shopper) == order_count(chain_shop) == before + 1
 
 
-def test_a_basket_whose_answer_is_lost_is_paid_once(
+def test_basket_with_a_lost_response_is_paid_once(
     chain_shop: ChainShop, shopper: Shopper
 ) -> None:
     before = order_count(chain_shop)
@@ -78,7 +78,7 @@ def test_a_basket_whose_answer_is_lost_is_paid_once(
     assert order_count(chain_shop) == before + 2
 
 
-def test_a_lost_answer_of_the_node_is_looked_up(
+def test_page_looks_up_a_transaction_whose_response_was_lost(
     chain_shop: ChainShop, shopper: Shopper
 ) -> None:
     before = order_count(chain_shop)
@@ -89,7 +89,7 @@ def test_a_lost_answer_of_the_node_is_looked_up(
     assert order_count(chain_shop) == before + 1
 
 
-def test_a_transaction_that_cannot_come_any_more_is_said_to_be_gone(
+def test_transaction_that_can_no_longer_be_mined_is_reported_as_failed(
     chain_shop: ChainShop, shopper: Shopper
 ) -> None:
     before = order_count(chain_shop)
@@ -102,7 +102,9 @@ def test_a_transaction_that_cannot_come_any_more_is_said_to_be_gone(
     notice(shopper, "earlier-not-there")
     shopper.driver.execute_script("document.hidden = false")
     # The account's next transaction uses up the same nonce.
-    sender = Sender(chain_shop.rpc, Account.from_key(chain_shop.keys[BUYER]), 30)
+    sender = TransactionSender(
+        chain_shop.rpc, Account.from_key(chain_shop.keys[BUYER]), 30
+    )
     call = encode_call("set_profile", b"sealed")
     sender.receipt(sender.send(bytes.fromhex(chain_shop.shop[2:]), call, 200_000))
     assert "3 \u00d7 small votive with cedar" in notice(shopper, "earlier-gone")

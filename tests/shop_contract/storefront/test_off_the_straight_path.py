@@ -86,7 +86,7 @@ def tap_at(shopper: Shopper, x: float, y: float) -> None:
         shopper.driver.execute_cdp_cmd("Input.dispatchMouseEvent", event)
 
 
-def test_the_basket_follows_prices_and_names_what_cannot_be_ordered(
+def test_basket_updates_prices_and_names_unavailable_items(
     central_shop: CentralShop, shopper: Shopper, token: str, set_price: Any
 ) -> None:
     fill_basket(shopper)
@@ -103,7 +103,7 @@ def test_the_basket_follows_prices_and_names_what_cannot_be_ordered(
     assert attribute(shopper, "#buy-basket", "data-offer") == "nothing"
 
 
-def test_a_refused_basket_names_the_line_and_can_be_paid_at_the_new_price(
+def test_rejected_basket_can_be_paid_at_the_new_price(
     central_shop: CentralShop, visit: Visit, token: str, set_price: Any
 ) -> None:
     shopper = visit(central_shop.url + "/", f"#token={token}", PHONE, NO_POLLING)
@@ -119,7 +119,7 @@ def test_a_refused_basket_names_the_line_and_can_be_paid_at_the_new_price(
     notice(shopper, "placed")
 
 
-def test_a_basket_paid_during_a_reload_is_gone_in_every_tab(
+def test_basket_paid_during_a_reload_is_cleared_in_every_tab(
     central_shop: CentralShop, visit: Visit, shopper: Shopper, token: str
 ) -> None:
     other = visit(central_shop.url + "/", f"#token={token}")
@@ -135,7 +135,7 @@ def test_a_basket_paid_during_a_reload_is_gone_in_every_tab(
     assert len(central_shop.orders(token)) == 2
 
 
-def test_only_a_deliberate_press_pays(
+def test_accidental_clicks_and_key_presses_place_no_order(
     central_shop: CentralShop, shopper: Shopper, token: str, set_price: Any
 ) -> None:
     run = shopper.driver.execute_script
@@ -220,7 +220,7 @@ def two_tabs(shop: CentralShop, visit: Visit, name: str) -> tuple[Shopper, Shopp
 
 
 @pytest.mark.parametrize("learns_from", ["response", "tab"])
-def test_a_sign_out_is_reported_whether_a_401_or_the_other_tab_tells_of_it_first(
+def test_sign_out_is_reported_whether_401_or_tab_message_arrives_first(
     central_shop: CentralShop, visit: Visit, learns_from: str
 ) -> None:
     first, second = two_tabs(central_shop, visit, f"first.by.{learns_from}")
@@ -286,7 +286,7 @@ def test_failures_are_shown_in_plain_words_and_unexpected_ones_are_logged(
         assert "'" not in notice(stranger, reason)
 
 
-def test_a_stranger_corrects_a_refused_first_order(
+def test_new_visitor_can_correct_a_rejected_first_order(
     chain_shop: ChainShop, visit: Visit
 ) -> None:
     shopper = visit(chain_shop.urls[0] + "/shop/")
@@ -302,7 +302,7 @@ def test_a_stranger_corrects_a_refused_first_order(
 @pytest.mark.parametrize(
     "count", [4, pytest.param(30, marks=[pytest.mark.long, pytest.mark.timeout(900)])]
 )
-def test_visitors_who_order_at_the_same_moment_each_get_a_candle(
+def test_concurrent_visitors_each_place_their_own_order(
     chain_shop: ChainShop, visit: Visit, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tests.browser.DEADLINE_S", DEADLINE_S + 5 * count)

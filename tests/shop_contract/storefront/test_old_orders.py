@@ -11,7 +11,7 @@ import pytest
 
 from chandlery.node.testing.chain import InProcessChain
 from chandlery.shop_contract.artifact import event_topic
-from chandlery.shop_contract.jsonrpc import RpcRefusal
+from chandlery.shop_contract.jsonrpc import RpcRejectedError
 from chandlery.shop_contract.receipt import _order_logs
 from tests.shop_contract.storefront.conftest import Visit
 
@@ -81,7 +81,7 @@ const [done, given] = [arguments[4], arguments];
 
 
 @nodes
-def test_the_shops_page_finds_an_old_order(
+def test_storefront_finds_an_old_order_with_few_log_queries(
     in_modules: Callable[..., Any], node: dict[str, int]
 ) -> None:
     found, queries = in_modules(FAKE_NODE + SHOP_PAGE, node, HEAD, SHOP, LOGS)
@@ -114,9 +114,9 @@ def test_the_receipt_command_finds_an_old_order(node: dict[str, int]) -> None:
             start, last = params[0]["fromBlock"], int(params[0]["toBlock"], 16)
             first = node["oldest"] if start == "earliest" else int(start, 16)
             if first < node["oldest"]:
-                raise RpcRefusal("pruned history unavailable", None)
+                raise RpcRejectedError("pruned history unavailable", None)
             if last - first >= node["widest"]:
-                raise RpcRefusal("block range is too wide", None)
+                raise RpcRejectedError("block range is too wide", None)
             return [log for log in LOGS if first <= int(log["blockNumber"], 16) <= last]
 
     assert _order_logs(Rpc(), SHOP, 7) == LOGS

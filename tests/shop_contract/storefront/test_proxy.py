@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.common.jsonrpc import RpcAnswerError, call
+from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.common.ports import free_ports
 from chandlery.shop_contract.keys import load_demo_accounts
 from tests.node.network.operated import GUIDE, Network, must, until
@@ -66,7 +66,7 @@ def proxy(network: Network) -> Iterator[str]:
 
 
 @pytest.mark.needs("chromium")
-def test_a_customer_buys_under_the_sub_path(
+def test_customer_can_buy_through_a_proxy_sub_path(
     network: Network, proxy: str, visit: Visit
 ) -> None:
     key = load_demo_accounts(network.directory / "accounts.json")[0].key.hex()
@@ -96,7 +96,7 @@ def test_the_explorer_follows_the_chain_under_the_sub_path(
     "method", ["admin_peers", "admin_beginStateExport", "qbft_status", "txpool_content"]
 )
 def test_the_proxy_does_not_offer_private_methods(proxy: str, method: str) -> None:
-    with pytest.raises(RpcAnswerError) as refusal:
+    with pytest.raises(RpcResponseError) as refusal:
         call(proxy, method)
     assert refusal.value.code == -32601
 

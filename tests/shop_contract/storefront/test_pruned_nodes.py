@@ -63,7 +63,7 @@ def shown_steps(page: Shopper) -> list[str]:
     return list(page.driver.execute_script(f"{script}.map((li) => li.dataset.status)"))
 
 
-def test_the_buyer_sees_and_cancels_a_pruned_order(
+def test_buyer_can_view_and_cancel_an_order_in_pruned_blocks(
     network: Network, visit: Visit
 ) -> None:
     page = enter(network, visit, BUYER, "order/1")
@@ -102,7 +102,7 @@ def test_the_owner_refunds_a_pruned_order(network: Network, visit: Visit) -> Non
     notice(board, "refund")
 
 
-def test_a_new_order_goes_to_a_saved_address_whose_block_is_pruned(
+def test_new_order_uses_a_saved_address_from_a_pruned_block(
     network: Network, visit: Visit
 ) -> None:
     page = enter(network, visit, BUYER, "design")

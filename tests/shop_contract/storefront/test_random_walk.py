@@ -19,11 +19,11 @@ from eth_account import Account
 from selenium.webdriver import Chrome, ChromeOptions
 
 from chandlery.bench.running.browser import close_chromium, open_chromium
-from chandlery.common.processes.control import CONTROL_SOCKET, call_control
+from chandlery.common.processes.control import CONTROL_SOCKET_FILE, call_control
 from chandlery.common.timing import wait_until
 from chandlery.shop_contract.artifact import decode_result, encode_call
-from chandlery.shop_contract.deploy import CALL_GAS, Sender
-from chandlery.shop_contract.jsonrpc import JsonRpc, ShopError
+from chandlery.shop_contract.deploy import CALL_GAS, TransactionSender
+from chandlery.shop_contract.jsonrpc import JsonRpcClient, ShopError
 from tests.browser import set_size
 from tests.shop_contract.storefront.conftest import CentralShop, ask, chandlery
 from tests.shop_contract.storefront.walk import DEADLINE_S, Backend, Design, Order, Walk
@@ -119,7 +119,7 @@ class Chain(Server):
     """A chain with one validator, so that killing it is a real outage."""
 
     def __init__(self, directory: Path) -> None:
-        super().__init__(directory / CONTROL_SOCKET, "node1")
+        super().__init__(directory / CONTROL_SOCKET_FILE, "node1")
         descriptor, accounts, shop = (
             json.loads((directory / f"{name}.json").read_text())
             for name in ("descriptor", "accounts", "shop")
@@ -127,7 +127,7 @@ class Chain(Server):
         node = descriptor["endpoints"][0]["url"]
         self.url, self._rpc, self._address = (
             f"{node}/shop/",
-            JsonRpc(node),
+            JsonRpcClient(node),
             shop["address"],
         )
         self._owner = Account.from_key(accounts[0]["private_key"])
@@ -143,7 +143,7 @@ class Chain(Server):
         return sku["price"], sku["stock"]
 
     def change(self, design: Design, price: int, stock_change: int) -> None:
-        owner = Sender(self._rpc, self._owner, DEADLINE_S)
+        owner = TransactionSender(self._rpc, self._owner, DEADLINE_S)
         calls = [encode_call("set_prices", [(*design, price)])]
         if stock_change:
             calls.append(encode_call("adjust_stock", [(*design, stock_change)]))
@@ -221,7 +221,7 @@ def driver(backend: Backend) -> Iterator[Chrome]:
         ),
     ],
 )
-def test_each_confirmed_line_is_ordered_once_and_nothing_else_is(
+def test_random_checkout_walk_orders_each_confirmed_line_exactly_once(
     backend: Backend, driver: Chrome, seeds: range
 ) -> None:
     counts: Counter[str] = Counter()

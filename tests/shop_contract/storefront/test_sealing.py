@@ -11,16 +11,16 @@ from pathlib import Path
 import pytest
 from eth_account import Account
 
-from chandlery.common.keystore import public_bytes
+from chandlery.common.keystore import public_key_bytes
 from chandlery.common.timing import wait_until
 from chandlery.shop_contract.artifact import encode_call
-from chandlery.shop_contract.deploy import Sender
+from chandlery.shop_contract.deploy import TransactionSender
 from chandlery.shop_contract.keys import (
     MAX_TEXT_BYTES,
-    DeliveryError,
+    DeliveryEncryptionError,
+    decrypt_delivery,
+    encrypt_delivery,
     load_or_make_delivery_key,
-    seal,
-    unseal,
 )
 from tests.browser import DEADLINE_S, Shopper
 from tests.shop_contract.storefront.conftest import (
@@ -45,28 +45,30 @@ return unseal(fromHex(envelope), await openingKey(pem), fromHex(context));
 Run = Callable[..., str]
 
 
-def test_the_page_and_the_library_open_each_others_envelopes(
+def test_page_and_python_library_decrypt_each_others_addresses(
     in_modules: Run, tmp_path: Path
 ) -> None:
     pem = tmp_path / "delivery.pem"
     key = load_or_make_delivery_key(pem)
-    public = public_bytes(key.public_key())
+    public = public_key_bytes(key.public_key())
     context = secrets.token_bytes(40)
     for text in ("a", "Zoë Dŵr\n1 Ćrnogorska", "x" * MAX_TEXT_BYTES):
         sealed = in_modules(SEAL, text, public.hex(), context.hex())
-        assert unseal(bytes.fromhex(sealed[2:]), key, context) == text
-        ours = seal(text, public, context)
+        assert decrypt_delivery(bytes.fromhex(sealed[2:]), key, context) == text
+        ours = encrypt_delivery(text, public, context)
         assert len(ours) == len(bytes.fromhex(sealed[2:]))
         assert in_modules(UNSEAL, ours.hex(), pem.read_text(), context.hex()) == text
 
 
-def test_the_page_opens_no_envelope_of_another_context_or_key(
+def test_page_cannot_decrypt_with_the_wrong_context_or_key(
     in_modules: Run, tmp_path: Path
 ) -> None:
     key = load_or_make_delivery_key(tmp_path / "delivery.pem")
     other = load_or_make_delivery_key(tmp_path / "other.pem")
     context = bytes(40)
-    sealed = seal("12 Tallow Lane", public_bytes(key.public_key()), context)
+    sealed = encrypt_delivery(
+        "12 Tallow Lane", public_key_bytes(key.public_key()), context
+    )
     pem = (tmp_path / "delivery.pem").read_text()
     wrong = (tmp_path / "other.pem").read_text()
     assert "not sealed for this key" in in_modules(UNSEAL, sealed.hex(), pem, "01" * 40)
@@ -74,15 +76,15 @@ def test_the_page_opens_no_envelope_of_another_context_or_key(
         UNSEAL, sealed.hex(), wrong, context.hex()
     )
     by_page = in_modules(
-        SEAL, "12 Tallow Lane", public_bytes(key.public_key()).hex(), "02" * 40
+        SEAL, "12 Tallow Lane", public_key_bytes(key.public_key()).hex(), "02" * 40
     )
-    with pytest.raises(DeliveryError):
-        unseal(bytes.fromhex(by_page[2:]), key, context)
-    with pytest.raises(DeliveryError):
-        unseal(bytes.fromhex(by_page[2:]), other, b"\x02" * 40)
+    with pytest.raises(DeliveryEncryptionError):
+        decrypt_delivery(bytes.fromhex(by_page[2:]), key, context)
+    with pytest.raises(DeliveryEncryptionError):
+        decrypt_delivery(bytes.fromhex(by_page[2:]), other, b"\x02" * 40)
 
 
-def test_too_long_an_address_is_refused_by_the_page(in_modules: Run) -> None:
+def test_page_rejects_an_overlong_delivery_address(in_modules: Run) -> None:
     said = in_modules(SEAL, "x" * (MAX_TEXT_BYTES + 1), "04" * 65, "00")
     assert f"1 to {MAX_TEXT_BYTES} bytes" in said
 
@@ -101,7 +103,7 @@ def files_with(directory: Path, needle: str) -> list[Path]:
     return found
 
 
-def test_a_planted_address_is_found_in_no_file_of_any_node(
+def test_delivery_address_is_not_stored_in_plaintext_on_any_node(
     chain_shop: ChainShop, buyer: Shopper
 ) -> None:
     planted = f"{secrets.token_hex(12)} Planted Lane"
@@ -123,7 +125,7 @@ def test_a_planted_address_is_found_in_no_file_of_any_node(
     assert number > 0
 
 
-def test_the_search_would_find_an_address_sent_in_the_open(
+def test_plaintext_search_finds_an_unencrypted_address(
     chain_shop: ChainShop,
 ) -> None:
     """This is the control for the test above: an unsealed address is found on every
@@ -131,7 +133,7 @@ def test_the_search_would_find_an_address_sent_in_the_open(
     """
     planted = f"{secrets.token_hex(12)} Open Square"
     customer = Account.from_key(chain_shop.keys[4])
-    sender = Sender(chain_shop.rpc, customer, 30)
+    sender = TransactionSender(chain_shop.rpc, customer, 30)
     call = encode_call("set_profile", planted.encode())
     sender.receipt(sender.send(bytes.fromhex(chain_shop.shop[2:]), call, 200_000))
 

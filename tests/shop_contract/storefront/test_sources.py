@@ -17,7 +17,12 @@ from web3 import Web3
 from chandlery.common.ethereum.keccak import keccak256
 from chandlery.shop_contract.artifact import load_artifact
 from chandlery.shop_contract.rules import reasons as limits
-from chandlery.shop_contract.rules.orders import FINAL, RULES, Action, Status
+from chandlery.shop_contract.rules.orders import (
+    FINAL_STATUSES,
+    TRANSITION_RULES,
+    Action,
+    Status,
+)
 from chandlery.shop_contract.rules.reasons import Reason
 from chandlery.shop_contract.storefront import directory
 
@@ -63,7 +68,7 @@ def signatures(kind: str) -> dict[str, str]:
     }
 
 
-def test_functions_are_those_of_the_contract() -> None:
+def test_page_function_signatures_match_the_contract_abi() -> None:
     text = source("chain/contract.js")
     (order,) = re.findall(r'const ORDER =\s*"([^"]+)"', text)
     block = text.partition("const FUNCTIONS = {")[2].partition("};")[0]
@@ -75,7 +80,7 @@ def test_functions_are_those_of_the_contract() -> None:
         assert known[signature] == plain, signature
 
 
-def test_events_are_those_of_the_contract() -> None:
+def test_page_event_signatures_match_the_contract_abi() -> None:
     block = source("chain/contract.js").partition("EVENTS = {")[2].partition("};")[0]
     declared = re.findall(r'(\w+):\s*"([^"]+)"', block)
     assert len(declared) == 4
@@ -84,7 +89,7 @@ def test_events_are_those_of_the_contract() -> None:
         assert signature.startswith(name + "(")
 
 
-def test_storage_is_read_where_the_contract_keeps_it() -> None:
+def test_page_storage_slots_match_the_contract_layout() -> None:
     text = source("chain/storage.js")
     block = text.partition("SLOTS = {")[2].partition("};")[0]
     slots = {name: int(slot) for name, slot in re.findall(r"(\w+): (\d+)", block)}
@@ -95,7 +100,9 @@ def test_storage_is_read_where_the_contract_keeps_it() -> None:
 
 
 @pytest.mark.devchain(hardfork="london")
-def test_in_a_shop_of_an_older_evm_all_is_one_further(devchain_w3: Web3) -> None:
+def test_storage_slots_are_offset_by_one_in_the_older_evm_build(
+    devchain_w3: Web3,
+) -> None:
     made = devchain_w3.eth.send_transaction(
         {"from": devchain_w3.eth.accounts[3], "data": load_artifact().older_bytecode}
     )
@@ -107,12 +114,12 @@ def test_in_a_shop_of_an_older_evm_all_is_one_further(devchain_w3: Web3) -> None
     assert to_checksum_address(owner[12:]) == devchain_w3.eth.accounts[3]
 
 
-def test_the_rules_table_is_that_of_the_rules() -> None:
+def test_javascript_rules_table_matches_the_python_rules() -> None:
     text = source("rules.js").partition("export default ")[2].rstrip().rstrip(";")
     quoted = re.sub(r"(\w+):", r'"\1":', text)
     assert json.loads(re.sub(r",(\s*[}\]])", r"\1", quoted)) == {
         "statuses": [status.value for status in Status],
-        "final": [status.value for status in FINAL],
+        "final": [status.value for status in FINAL_STATUSES],
         "windows_s": {
             "paid": limits.MOULD_WINDOW_S,
             "moulding": limits.SHIP_WINDOW_S,
@@ -121,13 +128,13 @@ def test_the_rules_table_is_that_of_the_rules() -> None:
         "claim_window_s": limits.CLAIM_WINDOW_S,
         "max_quantity": limits.MAX_QUANTITY,
         "max_stock": limits.MAX_STOCK,
-        "max_changes": limits.MAX_CHANGES,
+        "max_changes": limits.MAX_CHANGES_PER_CALL,
         "actions": {
             action.value: {
                 "sources": [status.value for status in rule.sources],
                 "parties": {p.value: t.value for p, t in rule.parties.items()},
             }
-            for action, rule in RULES.items()
+            for action, rule in TRANSITION_RULES.items()
         },
     }
 
@@ -137,7 +144,7 @@ def words(table: str) -> set[str]:
     return set(re.findall(r"^  (\w+):", block.partition("\n};")[0], re.MULTILINE))
 
 
-def test_every_reason_status_and_action_has_words() -> None:
+def test_every_reason_status_and_action_has_display_text() -> None:
     assert {reason.value for reason in Reason} <= words("REASONS")
     assert {status.value for status in Status} == words("STATUSES") == words("STEPS")
     assert {action.value for action in Action} == words("ACTIONS")
@@ -145,14 +152,14 @@ def test_every_reason_status_and_action_has_words() -> None:
 
 @pytest.mark.parametrize("path", OURS, ids=name_of)
 @pytest.mark.lint
-def test_sources_stay_readable(path: Path) -> None:
+def test_scripts_have_a_header_comment_and_limited_length(path: Path) -> None:
     lines = path.read_text().splitlines()
     assert len(lines) <= MAX_LINES
     assert lines[0].startswith("//")
 
 
 @pytest.mark.parametrize("path", OURS, ids=name_of)
-def test_scripts_build_no_markup_and_run_no_text(path: Path) -> None:
+def test_scripts_use_no_inner_html_eval_or_external_urls(path: Path) -> None:
     text = path.read_text()
     for forbidden in (
         "innerHTML",
@@ -165,7 +172,7 @@ def test_scripts_build_no_markup_and_run_no_text(path: Path) -> None:
     assert not re.search(r"https?://(?!\*)", text.replace("http://www.w3.org/", ""))
 
 
-def test_the_page_has_nothing_inline_and_nothing_from_elsewhere() -> None:
+def test_index_page_has_no_inline_code_or_external_resources() -> None:
     page = (directory() / "index.html").read_text()
     assert "<style" not in page
     assert not re.search(r"\son\w+=|\sstyle=|<script>|//", page.partition("<html")[2])

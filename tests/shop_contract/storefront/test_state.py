@@ -55,7 +55,7 @@ def followed(
     return in_modules(FOLLOW, *given.values(), anchor, accepted)
 
 
-def test_changes_of_the_validators_are_followed_and_none_is_believed(
+def test_page_follows_validator_set_changes_and_rejects_forged_ones(
     in_modules: Callable[..., Any],
 ) -> None:
     chain = MadeChain()
@@ -70,7 +70,7 @@ def test_changes_of_the_validators_are_followed_and_none_is_believed(
     assert signers == [hex_data(member) for member in chain.validators(0)]
 
 
-def test_a_chain_that_went_on_without_a_quorum_is_followed_once_that_is_accepted(
+def test_page_follows_a_chain_continued_without_quorum_once_accepted(
     in_modules: Callable[..., Any],
 ) -> None:
     chain = continued_chain()

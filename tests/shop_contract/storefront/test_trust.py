@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from chandlery.shop_contract.jsonrpc import ShopError
-from chandlery.shop_contract.page import one_file, write_page
+from chandlery.shop_contract.page import render_single_file_page, write_page
 from tests.shop_contract.storefront.conftest import (
     ChainShop,
     Visit,
@@ -23,7 +23,7 @@ from tests.shop_contract.storefront.liars import Liar
 ANOTHER = "0x" + "ab" * 20
 
 
-def test_another_shop_than_the_known_one_is_not_opened_unasked(
+def test_link_to_an_unfamiliar_shop_requires_confirmation(
     chain_shop: ChainShop, visit: Visit
 ) -> None:
     home = f"{chain_shop.urls[0]}/shop/"
@@ -40,7 +40,7 @@ def test_another_shop_than_the_known_one_is_not_opened_unasked(
     assert shopper.text("#price").startswith("€")
 
 
-def test_a_link_to_another_chain_opens_nothing(
+def test_link_with_another_genesis_hash_does_not_open_the_shop(
     chain_shop: ChainShop, visit: Visit
 ) -> None:
     other = "0x" + "cd" * 32
@@ -49,7 +49,7 @@ def test_a_link_to_another_chain_opens_nothing(
     assert "another chain" in shopper.text("#main")
 
 
-def test_the_whole_shop_is_one_file(
+def test_single_file_storefront_works_from_disk_with_a_node_down(
     chain_shop: ChainShop, visit: Visit, tmp_path: Path
 ) -> None:
     """The page is opened from disk while one of its nodes is down."""
@@ -73,9 +73,9 @@ def test_the_whole_shop_is_one_file(
         notice(shopper, "placed")
 
 
-def test_one_file_runs_its_own_scripts_alone() -> None:
+def test_single_file_page_allows_only_its_own_scripts() -> None:
     nodes = [{"name": "a", "url": "https://a.example"}]
-    page = one_file({"shop": {"nodes": nodes}, "text": "</script><b>"})
+    page = render_single_file_page({"shop": {"nodes": nodes}, "text": "</script><b>"})
     (policy,) = re.findall('Content-Security-Policy" content="([^"]+)"', page)
     assert policy.startswith("default-src 'none'; script-src 'sha256-")
     assert "unsafe" not in policy

@@ -25,18 +25,18 @@ import asyncpg
 import pytest
 from eth_account import Account
 
-from chandlery.bench.running.browser import with_account, with_key
+from chandlery.bench.running.browser import sign_in_with_account, sign_in_with_key
 from chandlery.central_baseline import daemon
-from chandlery.central_baseline.config import Settings
+from chandlery.central_baseline.config import DeploymentSettings
 from chandlery.central_baseline.db.database import STATEMENT_FAILURES
 from chandlery.central_baseline.errors import CentralError
-from chandlery.central_baseline.servers.patroni import copies_of
-from chandlery.central_baseline.web.sessions import COOKIE
+from chandlery.central_baseline.servers.patroni import fetch_replication_status
+from chandlery.central_baseline.web.sessions import SESSION_COOKIE
 from chandlery.common.processes.children import ControlError
-from chandlery.common.processes.control import ask as ask_supervisor
 from chandlery.common.processes.control import call_control
+from chandlery.common.processes.control import request_once as ask_supervisor
 from chandlery.shop_contract.artifact import decode_result, encode_call
-from chandlery.shop_contract.jsonrpc import JsonRpc, ShopError
+from chandlery.shop_contract.jsonrpc import JsonRpcClient, ShopError
 from tests.browser import Chromium
 from tests.shop_contract.storefront.conftest import ChainShop, notice
 from tests.shop_contract.storefront.conftest import ask as ask_web
@@ -200,7 +200,7 @@ class Rung:
     """A running topology, with access to its database and its supervisor."""
 
     def __init__(self, name: str, folder: Path) -> None:
-        daemon.up(Settings(name, folder), UP_TIMEOUT_S)
+        daemon.start_daemon(DeploymentSettings(name, folder), UP_TIMEOUT_S)
         self.folder = folder
         self.admin = json.loads((folder / "admin.json").read_text())
         descriptor = json.loads((folder / "descriptor.json").read_text())
@@ -237,7 +237,7 @@ class RungBooks:
     def __init__(self, rung: Rung) -> None:
         self._rung = rung
         self._name = f"buyer-{secrets.token_hex(4)}"
-        self.enter = with_account(self._name)
+        self.enter = sign_in_with_account(self._name)
 
     def orders(self) -> dict[int, Candles]:
         rows = self._rung.query(
@@ -270,7 +270,7 @@ class RungFaultInjector(FaultInjector):
         self._rung = rung
 
     def end_session(self, shopper: PersistentShopper) -> None:
-        cookie = {"name": COOKIE, "url": self._rung.url}
+        cookie = {"name": SESSION_COOKIE, "url": self._rung.url}
         shopper.page.driver.execute_cdp_cmd("Network.deleteCookies", cookie)
         shopper.click_buy()
 
@@ -297,7 +297,7 @@ class RungFaultInjector(FaultInjector):
         agents = self._rung.admin["agents"]
         deadline = time.monotonic() + BOOKS_S
         while time.monotonic() < deadline:
-            copies = asyncio.run(copies_of(agents))
+            copies = asyncio.run(fetch_replication_status(agents))
             if copies is not None and copies.primary:
                 return copies.primary, [n for n in agents if n != copies.primary]
             time.sleep(0.2)
@@ -312,7 +312,7 @@ def rung(
     try:
         yield Rung(request.param, folder)
     finally:
-        daemon.down(folder)
+        daemon.stop_deployment(folder)
 
 
 def breaks_of(
@@ -333,7 +333,7 @@ def breaks_of(
 
 
 @pytest.mark.parametrize("rung", ["single", "replicated"], indirect=True)
-def test_on_servers_each_purchase_is_one_order(
+def test_each_disrupted_purchase_is_one_order_on_the_central_backend(
     rung: Rung, tmp_path: Path, say: Callable[[str], None]
 ) -> None:
     stock = "SELECT shape, size, scent, stock FROM skus ORDER BY 1, 2, 3"
@@ -372,13 +372,13 @@ class ChainBooks:
 
     def __init__(self, shop: ChainShop, key: str) -> None:
         self._shop = shop
-        self.enter = with_key(key)
+        self.enter = sign_in_with_key(key)
         self._buyer = Account.from_key(key).address.lower()
 
     def read(self, function: str, *values: Any) -> Any:
         """Call a view on the node with the highest block. One node may be down."""
-        heights: dict[int, JsonRpc] = {}
-        for rpc in map(JsonRpc, self._shop.urls[1:]):
+        heights: dict[int, JsonRpcClient] = {}
+        for rpc in map(JsonRpcClient, self._shop.urls[1:]):
             with contextlib.suppress(ShopError):
                 heights[int(rpc.call("eth_blockNumber"), 16)] = rpc
         call = {
@@ -428,7 +428,7 @@ class NodeFaultInjector(FaultInjector):
             call_control(self._control, op, component=component, **more)
 
 
-def test_on_the_chain_each_purchase_is_one_order(
+def test_each_disrupted_purchase_is_one_order_on_the_chain(
     chain_shop: ChainShop, tmp_path: Path, say: Callable[[str], None]
 ) -> None:
     owner = ChainBooks(chain_shop, chain_shop.keys[0])

@@ -96,7 +96,7 @@ def shopper(chain_shop: ChainShop, visit: Visit) -> Shopper:
     return visit(f"{chain_shop.urls[0]}/shop/", "#account", before=WALLETS + only)
 
 
-def test_a_wallet_pays_on_the_shops_chain_or_not_at_all(
+def test_wallet_never_pays_on_the_wrong_chain(
     chain_shop: ChainShop, shopper: Shopper
 ) -> None:
     chain_id: str = chain_shop.rpc.call("eth_chainId")
@@ -125,7 +125,7 @@ def test_a_wallet_pays_on_the_shops_chain_or_not_at_all(
     assert len(asked(shopper, "eth_sendTransaction")) == 1
 
 
-def test_a_wallet_is_asked_once_for_a_basket(shopper: Shopper) -> None:
+def test_wallet_is_prompted_once_per_basket(shopper: Shopper) -> None:
     shopper.click("#wallet")
     notice(shopper, "signed-in")
     fill_basket(shopper)
@@ -153,7 +153,7 @@ def test_a_wallet_stays_connected_without_a_prompt_until_its_owner_signs_out(
     assert asked(shopper, "eth_accounts") == []
 
 
-def test_the_page_follows_the_wallets_account(shopper: Shopper) -> None:
+def test_page_follows_wallet_account_changes_and_disconnects(shopper: Shopper) -> None:
     shopper.click("#wallet")
     notice(shopper, "signed-in")
     shopper.driver.execute_script(
@@ -181,7 +181,9 @@ UNKNOWN_CHAIN = [
 ]
 
 
-def test_an_unknown_chain_is_recognized_in_any_wrapping(in_modules: Any) -> None:
+def test_unknown_chain_error_is_recognized_in_every_wallet_format(
+    in_modules: Any,
+) -> None:
     connected = in_modules(
         WALLETS
         + """
@@ -199,7 +201,7 @@ def test_an_unknown_chain_is_recognized_in_any_wrapping(in_modules: Any) -> None
     assert connected == [7101] * len(UNKNOWN_CHAIN)
 
 
-def test_a_wallet_is_told_of_nodes_and_first_of_those_that_it_takes(
+def test_rpc_urls_sent_to_the_wallet_list_secure_ones_first(
     in_modules: Any,
 ) -> None:
     urls = in_modules(
@@ -221,7 +223,7 @@ def test_a_wallet_is_told_of_nodes_and_first_of_those_that_it_takes(
     ]
 
 
-def test_a_page_from_a_disk_names_the_shops_nodes_to_wallets(
+def test_page_opened_from_disk_gives_the_wallet_http_node_urls(
     chain_shop: ChainShop, visit: Visit, tmp_path: Path
 ) -> None:
     out = tmp_path / "shop.html"
@@ -237,7 +239,7 @@ def test_a_page_from_a_disk_names_the_shops_nodes_to_wallets(
     assert all(url.startswith("http") for url in added["rpcUrls"])
 
 
-def test_an_order_is_in_doubt_unless_the_wallet_says_that_it_sent_nothing(
+def test_wallet_error_means_unknown_outcome_unless_it_is_a_rejection(
     in_modules: Any,
 ) -> None:
     errors = [
@@ -282,7 +284,9 @@ window.fetch = async (url, init) => {
 ICON = "data:image/svg+xml,<svg xmlns='http://www.w3.org/2000/svg'/>"
 
 
-def test_one_of_several_wallets_is_chosen(chain_shop: ChainShop, visit: Visit) -> None:
+def test_customer_can_choose_among_several_wallets(
+    chain_shop: ChainShop, visit: Visit
+) -> None:
     chain = int(chain_shop.rpc.call("eth_chainId"), 16)
     several = f"""
     window.ethereum = new Wallet("0x{"33" * 20}", {chain});

@@ -7,8 +7,8 @@ import asyncpg
 import pytest
 
 from chandlery.central_baseline.db.accounts import token_digest
-from chandlery.central_baseline.web.openapi import document
-from chandlery.central_baseline.web.orders import STEPS
+from chandlery.central_baseline.web.openapi import build_openapi_document
+from chandlery.central_baseline.web.orders import ACTIONS_BY_NAME
 from tests.central_baseline.client import DESIGN, Client, fresh_reference
 from tests.central_baseline.web_shop import superuser_dsn
 
@@ -19,7 +19,7 @@ def fresh_name() -> str:
     return f"p{os.urandom(6).hex()}"
 
 
-async def test_register_log_in_log_out(shop: Client) -> None:
+async def test_customer_can_register_log_in_and_log_out(shop: Client) -> None:
     credentials = {"name": fresh_name(), "password": PASSWORD}
     made = await shop.ask("POST", "/api/accounts", credentials)
     assert made.status == 201
@@ -37,7 +37,9 @@ async def test_register_log_in_log_out(shop: Client) -> None:
     assert (await shop.ask("GET", "/api/profile", token=token)).status == 401
 
 
-async def test_sessions_that_have_run_out_go_when_others_come(shop: Client) -> None:
+async def test_expired_sessions_are_deleted_when_new_ones_are_created(
+    shop: Client,
+) -> None:
     credentials = {"name": fresh_name(), "password": PASSWORD}
     sql = await asyncpg.connect(superuser_dsn(shop.rung.layout, shop.rung.admin["dsn"]))
     age = "UPDATE sessions SET expires_at = 'epoch' WHERE token_hash = $1"
@@ -54,7 +56,9 @@ async def test_sessions_that_have_run_out_go_when_others_come(shop: Client) -> N
         await sql.close()
 
 
-async def test_a_wrong_password_and_a_wrong_name_are_told_alike(shop: Client) -> None:
+async def test_wrong_password_and_unknown_name_get_identical_responses(
+    shop: Client,
+) -> None:
     credentials = {"name": fresh_name(), "password": PASSWORD}
     await shop.ask("POST", "/api/accounts", credentials)
     wrong = await shop.ask(
@@ -66,7 +70,7 @@ async def test_a_wrong_password_and_a_wrong_name_are_told_alike(shop: Client) ->
     assert (wrong.status, wrong.body) == (401, nobody.body)
 
 
-async def test_guessing_is_stopped(shop: Client) -> None:
+async def test_login_is_rate_limited_after_five_failures(shop: Client) -> None:
     credentials = {"name": fresh_name(), "password": PASSWORD}
     await shop.ask("POST", "/api/accounts", credentials)
     for _ in range(5):
@@ -76,7 +80,7 @@ async def test_guessing_is_stopped(shop: Client) -> None:
     assert (stopped.status, stopped.reason) == (429, "too_many_attempts")
 
 
-async def test_a_cookie_alone_changes_nothing(shop: Client) -> None:
+async def test_cookie_authenticated_write_requires_the_csrf_token(shop: Client) -> None:
     credentials = {"name": fresh_name(), "password": PASSWORD}
     made = (await shop.ask("POST", "/api/accounts", credentials)).body
     cookie = {"Cookie": f"session={made['token']}"}
@@ -93,7 +97,9 @@ async def test_a_cookie_alone_changes_nothing(shop: Client) -> None:
     assert (done.status, done.body) == (200, {"version": 1})
 
 
-async def test_each_change_of_address_raises_the_version(shop: Client) -> None:
+async def test_each_delivery_address_change_increments_the_profile_version(
+    shop: Client,
+) -> None:
     token = (await shop.provision())[0]
     for version, delivery in enumerate(("0x01", "0x02"), start=1):
         reply = await shop.ask(
@@ -104,13 +110,13 @@ async def test_each_change_of_address_raises_the_version(shop: Client) -> None:
         assert (seen["delivery"], seen["version"]) == (delivery, version)
 
 
-async def test_nonsense_for_a_token_is_not_signed_in(shop: Client) -> None:
+async def test_malformed_authorization_header_returns_401(shop: Client) -> None:
     for header in ("Bearer", "Bearer ", "Basic abc", "Bearer " + "x" * 65, "x"):
         reply = await shop.ask("GET", "/api/profile", headers={"Authorization": header})
         assert (reply.status, reply.reason) == (401, "not_signed_in")
 
 
-async def test_weak_credentials_are_refused(shop: Client) -> None:
+async def test_invalid_name_or_password_length_returns_400(shop: Client) -> None:
     for credentials in (
         {"name": "ab", "password": PASSWORD},
         {"name": "a b c", "password": PASSWORD},
@@ -131,7 +137,7 @@ async def owed(shop: Client, token: str) -> int:
     return int((await shop.ask("GET", "/api/owed", token=token)).body["amount"])
 
 
-async def test_who_takes_over_is_the_owner_and_the_till_stays_with_the_old_one(
+async def test_ownership_transfer_leaves_earlier_proceeds_with_the_old_owner(
     shop: Client,
 ) -> None:
     old = (await shop.provision(roles=["owner"]))[0]
@@ -164,7 +170,9 @@ async def test_who_takes_over_is_the_owner_and_the_till_stays_with_the_old_one(
     assert again.status == 403
 
 
-async def test_an_offer_can_be_withdrawn_and_needs_an_account(shop: Client) -> None:
+async def test_ownership_offer_can_be_withdrawn_and_needs_a_valid_account(
+    shop: Client,
+) -> None:
     owner = (await shop.provision(roles=["owner"]))[0]
     heir = (await shop.provision())[0]
     offer = {"name": await name_of(shop, heir)}
@@ -178,7 +186,9 @@ async def test_an_offer_can_be_withdrawn_and_needs_an_account(shop: Client) -> N
         assert (unknown.status, unknown.reason) == (422, "invalid_account")
 
 
-async def test_an_offer_ends_with_the_ownership_of_who_made_it(shop: Client) -> None:
+async def test_ownership_offer_lapses_when_its_maker_is_no_longer_owner(
+    shop: Client,
+) -> None:
     first = (await shop.provision(roles=["owner"], prefix="offering-"))[0]
     heir = (await shop.provision())[0]
     offer = {"name": await name_of(shop, heir)}
@@ -193,7 +203,7 @@ async def test_an_offer_ends_with_the_ownership_of_who_made_it(shop: Client) -> 
 
 GUARDED = [
     (method.upper(), path)
-    for path, methods in document()["paths"].items()
+    for path, methods in build_openapi_document()["paths"].items()
     for method, described in methods.items()
     if "security" in described
 ]
@@ -219,7 +229,7 @@ def at(path: str, order: int, action: str = "cancel") -> str:
     return path.replace("{id}", str(order)).replace("{action}", action)
 
 
-async def test_without_a_session_nothing_is_answered(shop: Client) -> None:
+async def test_protected_routes_return_401_without_a_session(shop: Client) -> None:
     assert len(GUARDED) > 15
     for method, path in GUARDED:
         reply = await shop.ask(method, at(path, 1), {})
@@ -227,7 +237,7 @@ async def test_without_a_session_nothing_is_answered(shop: Client) -> None:
         assert (await shop.ask(method, at(path, 1), {}, "0" * 43)).status == 401, path
 
 
-async def test_a_cookie_without_the_token_changes_nothing_anywhere(
+async def test_all_write_routes_reject_a_cookie_without_csrf_token(
     shop: Client,
 ) -> None:
     token = (await shop.provision(roles=["owner"]))[0]
@@ -239,7 +249,7 @@ async def test_a_cookie_without_the_token_changes_nothing_anywhere(
     assert (await shop.ask("GET", "/api/profile", headers=cookie)).status == 200
 
 
-async def test_an_order_is_nobody_s_but_its_buyer_s_on_every_route(
+async def test_no_route_lets_a_customer_access_another_customers_order(
     shop: Client,
 ) -> None:
     alice, eve = await shop.provision(2)
@@ -254,7 +264,7 @@ async def test_an_order_is_nobody_s_but_its_buyer_s_on_every_route(
     waiting = await shop.ask("POST", "/api/orders", unpaid, alice)
     for before in (order.body, waiting.body):
         for method, path in OF_AN_ORDER:
-            actions = sorted(STEPS) if "{action}" in path else [""]
+            actions = sorted(ACTIONS_BY_NAME) if "{action}" in path else [""]
             for action in actions:
                 target = at(path, before["id"], action)
                 body = STRANGERS.get(path)
@@ -268,7 +278,7 @@ async def test_an_order_is_nobody_s_but_its_buyer_s_on_every_route(
 
 
 @pytest.mark.parametrize(("method", "path", "body"), OWNERS)
-async def test_the_shop_is_nobody_s_but_the_owner_s(
+async def test_owner_routes_return_403_for_customers_and_staff(
     shop: Client, method: str, path: str, body: dict[str, Any]
 ) -> None:
     shopper, moulder = (

@@ -35,7 +35,7 @@ async def stock_of(shop: Client, design: dict[str, int]) -> int:
     return next(int(sku["stock"]) for sku in shelf if sku["design"] == design)
 
 
-async def test_a_retry_gets_the_first_answers_in_the_same_sequence(
+async def test_retried_batch_returns_the_original_response(
     shop: Client,
 ) -> None:
     token = (await shop.provision())[0]
@@ -52,7 +52,7 @@ async def test_a_retry_gets_the_first_answers_in_the_same_sequence(
     assert again.headers["Idempotency-Replayed"] == "true"
 
 
-async def test_retries_at_once_make_each_order_once(shop: Client) -> None:
+async def test_concurrent_batch_retries_create_each_order_once(shop: Client) -> None:
     token = (await shop.provision())[0]
     orders = await wanted(shop, OTHER, DESIGN)
     before = await stock_of(shop, OTHER)
@@ -65,7 +65,9 @@ async def test_retries_at_once_make_each_order_once(shop: Client) -> None:
     assert [order["replays"] for order in audited] == [9, 9]
 
 
-async def test_known_and_new_references_together_are_refused(shop: Client) -> None:
+async def test_batch_mixing_used_and_new_idempotency_keys_is_rejected(
+    shop: Client,
+) -> None:
     token = (await shop.provision())[0]
     orders = await wanted(shop, DESIGN, OTHER)
     assert (await buy(shop, token, orders[:1])).status == 201
@@ -79,7 +81,9 @@ async def test_known_and_new_references_together_are_refused(shop: Client) -> No
     assert [order["replays"] for order in audited] == [0]
 
 
-async def test_a_reference_of_another_purchase_is_no_retry(shop: Client) -> None:
+async def test_batch_reusing_keys_with_different_orders_is_rejected(
+    shop: Client,
+) -> None:
     token = (await shop.provision())[0]
     orders = await wanted(shop, DESIGN, OTHER)
     assert (await buy(shop, token, orders)).status == 201
@@ -88,7 +92,7 @@ async def test_a_reference_of_another_purchase_is_no_retry(shop: Client) -> None
     assert (refused.status, refused.reason) == (409, "already_placed")
 
 
-async def test_batches_of_the_same_candles_in_any_sequence_all_get_through(
+async def test_concurrent_batches_in_opposite_order_do_not_deadlock(
     shop: Client,
 ) -> None:
     """Each batch locks its rows in key order, so batches cannot deadlock."""
@@ -103,7 +107,9 @@ async def test_batches_of_the_same_candles_in_any_sequence_all_get_through(
     assert [answer.status for answer in answers] == [201] * 8
 
 
-async def test_the_longest_batch_fits_and_nothing_longer_is_read(shop: Client) -> None:
+async def test_largest_batch_is_accepted_and_larger_bodies_return_413(
+    shop: Client,
+) -> None:
     token = (await shop.provision())[0]
     sealed = "0x" + "5e" * 512
     orders = [
@@ -120,7 +126,7 @@ async def test_the_longest_batch_fits_and_nothing_longer_is_read(shop: Client) -
     assert (too_long.status, too_long.reason) == (413, "body_too_large")
 
 
-async def test_a_malformed_order_is_told_by_its_field(shop: Client) -> None:
+async def test_malformed_batch_error_names_the_invalid_field(shop: Client) -> None:
     token = (await shop.provision())[0]
     [order] = await wanted(shop, DESIGN)
     for change, told in (
@@ -146,7 +152,7 @@ async def close(shop: Client, token: str, reference: str) -> list[str]:
     return [order["id"] for order in answer.body["orders"]]
 
 
-async def test_nothing_is_placed_under_a_closed_reference(shop: Client) -> None:
+async def test_closed_idempotency_key_cannot_place_an_order(shop: Client) -> None:
     alice, bob = await shop.provision(2)
     reference, price = fresh_reference(), await shop.price()
     assert await close(shop, alice, reference) == []
@@ -164,7 +170,7 @@ async def test_nothing_is_placed_under_a_closed_reference(shop: Client) -> None:
     assert (await shop.buy(bob, reference, price=price)).status == 201
 
 
-async def test_closing_tells_the_order_that_was_placed_and_leaves_it(
+async def test_closing_a_used_idempotency_key_returns_its_order(
     shop: Client,
 ) -> None:
     token = (await shop.provision())[0]
@@ -174,7 +180,7 @@ async def test_closing_tells_the_order_that_was_placed_and_leaves_it(
     assert (await shop.buy(token, reference)).body == first.body
 
 
-async def test_the_newest_32_are_remembered(shop: Client) -> None:
+async def test_only_the_newest_32_closed_keys_are_remembered(shop: Client) -> None:
     token = (await shop.provision())[0]
     references = [fresh_reference() for _ in range(33)]
     for reference in references:
@@ -183,7 +189,7 @@ async def test_the_newest_32_are_remembered(shop: Client) -> None:
     assert (await shop.buy(token, references[1])).status == 409
 
 
-async def test_what_is_no_reference_cannot_be_closed(shop: Client) -> None:
+async def test_closing_a_malformed_idempotency_key_returns_400(shop: Client) -> None:
     token = (await shop.provision())[0]
     for reference in ("0x12", "12", "0x" + "00" * 33):
         body = {"reference": reference}
@@ -191,7 +197,9 @@ async def test_what_is_no_reference_cannot_be_closed(shop: Client) -> None:
         assert (answer.status, answer.reason) == (400, "malformed_request")
 
 
-async def test_a_change_with_a_reference_is_made_once(shop: Client) -> None:
+async def test_catalogue_change_with_idempotency_key_is_applied_once(
+    shop: Client,
+) -> None:
     owner = (await shop.provision(roles=["owner"]))[0]
 
     async def change(by: int, reference: str) -> tuple[int, int]:

@@ -7,7 +7,7 @@ import pytest
 from argon2 import PasswordHasher
 
 from chandlery.central_baseline.errors import UsageError
-from chandlery.central_baseline.operations import code_for
+from chandlery.central_baseline.operations import request_reset_code
 from tests.central_baseline.client import Answer, Client
 from tests.central_baseline.web.routes.test_accounts import PASSWORD, fresh_name
 from tests.central_baseline.web_shop import superuser_dsn
@@ -24,7 +24,7 @@ async def sign_in(shop: Client, name: str, password: str = PASSWORD) -> Answer:
 
 
 @pytest.mark.parametrize("registered", ["NFC", "NFD"])
-async def test_a_password_is_the_same_on_every_keyboard(
+async def test_password_matches_in_every_unicode_normalization_form(
     shop: Client, registered: str
 ) -> None:
     name = fresh_name()
@@ -37,7 +37,7 @@ async def test_a_password_is_the_same_on_every_keyboard(
 
 
 @pytest.mark.parametrize("form", ["NFC", "NFD"])
-async def test_a_password_that_was_hashed_as_it_was_typed_still_opens(
+async def test_legacy_unnormalized_password_hash_still_matches(
     shop: Client, form: str
 ) -> None:
     """The first releases hashed passwords without normalizing them."""
@@ -51,7 +51,7 @@ async def test_a_password_that_was_hashed_as_it_was_typed_still_opens(
     assert (await sign_in(shop, name, ACCENTS)).status == 200
 
 
-async def test_a_name_is_the_same_in_other_capitals(shop: Client) -> None:
+async def test_account_names_are_case_insensitive(shop: Client) -> None:
     name = fresh_name()
     made = await register(shop, name)
     for typed in (name.upper(), name.capitalize(), f" {name} "):
@@ -64,7 +64,7 @@ async def test_a_name_is_the_same_in_other_capitals(shop: Client) -> None:
     assert (await shop.ask("PUT", "/api/roles", role, owner)).body["name"] == name
 
 
-async def test_guesses_are_counted_whatever_the_capitals(shop: Client) -> None:
+async def test_login_failures_are_counted_regardless_of_name_case(shop: Client) -> None:
     name = fresh_name()
     await register(shop, name)
     for typed in (name, name.upper(), name.capitalize(), name, name.upper()):
@@ -82,7 +82,7 @@ async def test_guesses_are_counted_whatever_the_capitals(shop: Client) -> None:
         ("李娜{}", "李娜{}"),
     ],
 )
-async def test_people_use_their_names_and_mail_addresses(
+async def test_personal_names_and_email_addresses_are_valid_account_names(
     shop: Client, typed: str, kept: str
 ) -> None:
     name = fresh_name()
@@ -94,7 +94,7 @@ async def test_people_use_their_names_and_mail_addresses(
 @pytest.mark.parametrize(
     "name", ["", "ab", "two words", "a\nb", "<b>bold</b>", "@anna"]
 )
-async def test_what_is_no_name_is_refused_with_an_example(
+async def test_invalid_account_name_is_rejected_with_an_example(
     shop: Client, name: str
 ) -> None:
     refused = await register(shop, name)
@@ -121,11 +121,11 @@ async def test_a_new_password_ends_all_other_sessions(shop: Client) -> None:
     assert (await sign_in(shop, name, ACCENTS)).status == 200
 
 
-async def test_a_forgotten_password_is_replaced_once_by_a_code(shop: Client) -> None:
+async def test_password_reset_code_works_only_once(shop: Client) -> None:
     name = fresh_name()
     await register(shop, name)
-    first = code_for(shop.rung.folder, name)
-    code = code_for(shop.rung.folder, name.upper())
+    first = request_reset_code(shop.rung.folder, name)
+    code = request_reset_code(shop.rung.folder, name.upper())
     assert code["name"] == name
     body = {"name": name, "password": first["code"], "new_password": ACCENTS}
     assert (await shop.ask("PUT", "/api/password", body)).status == 403
@@ -137,13 +137,13 @@ async def test_a_forgotten_password_is_replaced_once_by_a_code(shop: Client) -> 
     again = await shop.ask("PUT", "/api/password", {**body, "password": typed})
     assert (again.status, again.reason) == (403, "wrong_password")
     with pytest.raises(UsageError, match="no open account"):
-        code_for(shop.rung.folder, fresh_name())
+        request_reset_code(shop.rung.folder, fresh_name())
 
 
-async def test_a_code_is_valid_for_a_day(shop: Client) -> None:
+async def test_expired_password_reset_code_is_rejected(shop: Client) -> None:
     name = fresh_name()
     await register(shop, name)
-    code = code_for(shop.rung.folder, name)["code"]
+    code = request_reset_code(shop.rung.folder, name)["code"]
     sql = await asyncpg.connect(superuser_dsn(shop.rung.layout, shop.rung.admin["dsn"]))
     left = "SELECT code_expires_at - now() FROM accounts WHERE name = $1"
     assert 23 < (await sql.fetchval(left, name)).total_seconds() / 3600 <= 24
@@ -154,7 +154,7 @@ async def test_a_code_is_valid_for_a_day(shop: Client) -> None:
     assert (await shop.ask("PUT", "/api/password", body)).status == 403
 
 
-async def test_a_closed_account_leaves_its_orders_to_the_books_alone(
+async def test_reusing_a_closed_account_name_gives_no_access_to_its_orders(
     shop: Client,
 ) -> None:
     name = fresh_name()
@@ -181,7 +181,7 @@ async def test_a_closed_account_leaves_its_orders_to_the_books_alone(
     assert (await shop.ask("GET", "/api/profile", token=token)).status == 401
     assert (await sign_in(shop, name)).status == 401
     with pytest.raises(UsageError, match="no open account"):
-        code_for(shop.rung.folder, name)
+        request_reset_code(shop.rung.folder, name)
     kept = [each for each in await shop.all_orders() if each["id"] == order["id"]]
     assert [each["buyer"] for each in kept] == [made["account"]]
     assert (await shop.admin("GET", "/admin/ledger")).body["conserved"] is True
@@ -194,7 +194,7 @@ async def test_a_closed_account_leaves_its_orders_to_the_books_alone(
     assert (await shop.ask("GET", path, token=heir["token"])).status == 403
 
 
-async def test_nothing_can_be_bought_where_a_closing_is_not_known_yet(
+async def test_closed_account_cannot_buy_through_a_cached_session(
     shop: Client,
 ) -> None:
     """Another app server may keep the session cached for a few seconds."""
@@ -212,7 +212,9 @@ async def test_nothing_can_be_bought_where_a_closing_is_not_known_yet(
     assert moved.status == 401
 
 
-async def test_the_owner_hands_the_shop_over_before_leaving(shop: Client) -> None:
+async def test_owner_must_transfer_ownership_before_closing_the_account(
+    shop: Client,
+) -> None:
     name = fresh_name()
     made = (await register(shop, name)).body
     sql = await asyncpg.connect(superuser_dsn(shop.rung.layout, shop.rung.admin["dsn"]))

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.central_baseline.web.openapi import document
+from chandlery.central_baseline.web.openapi import build_openapi_document
 from tests.central_baseline.client import Client, fresh_reference
 
 Place = tuple[str | int, ...]
@@ -15,7 +15,7 @@ DEEP = json.loads("[" * 900 + "]" * 900)
 NONSENSE = ("a\0b", 2**64 - 1, DEEP)
 CHANGING = [
     (method, path)
-    for path, methods in document()["paths"].items()
+    for path, methods in build_openapi_document()["paths"].items()
     for method, described in methods.items()
     if "requestBody" in described
 ]
@@ -25,7 +25,7 @@ def example(schema: dict[str, Any]) -> Any:
     """Return a value that is valid for the schema."""
     if "$ref" in schema:
         name = schema["$ref"].rpartition("/")[2]
-        return example(document()["components"]["schemas"][name])
+        return example(build_openapi_document()["components"]["schemas"][name])
     kinds = schema["type"] if isinstance(schema["type"], list) else [schema["type"]]
     match kinds[0]:
         case "object":
@@ -61,11 +61,11 @@ def replaced(value: Any, at: Place, by: object) -> Any:
 
 
 @pytest.mark.parametrize(("method", "path"), CHANGING)
-async def test_nonsense_in_a_field_is_refused(
+async def test_invalid_field_values_always_return_a_4xx_status(
     shop: Client, method: str, path: str
 ) -> None:
     owner = (await shop.provision(roles=["owner"]))[0]
-    body = document()["paths"][path][method]["requestBody"]["content"]
+    body = build_openapi_document()["paths"][path][method]["requestBody"]["content"]
     whole = example(body["application/json"]["schema"])
     target = path.replace("{id}", "1")
     for at in leaves(whole):

@@ -10,16 +10,16 @@ from typing import Any
 
 import jsonschema
 
-from chandlery.central_baseline.web.openapi import document
+from chandlery.central_baseline.web.openapi import build_openapi_document
 from tests.central_baseline.client import DESIGN, Answer, Client, fresh_reference
 from tests.central_baseline.waiting import until
 
 
-def test_the_document_is_whole() -> None:
+def test_openapi_document_is_valid_and_complete() -> None:
     """Schemas are valid, references resolve, and path parameters and responses are
     documented.
     """
-    whole = document()
+    whole = build_openapi_document()
     schemas = whole["components"]["schemas"]
     for schema in schemas.values():
         jsonschema.Draft202012Validator.check_schema(schema)
@@ -55,7 +55,7 @@ def test_the_reference_names_the_fields_that_routes_read() -> None:
     }
     reading = {
         (path, method): operation
-        for path, methods in document()["paths"].items()
+        for path, methods in build_openapi_document()["paths"].items()
         for method, operation in methods.items()
         if path.startswith("/api/") and "requestBody" in operation
     }
@@ -68,7 +68,7 @@ def test_the_reference_names_the_fields_that_routes_read() -> None:
         assert sorted(named) == sorted(fields_of(schema)), path
 
 
-async def test_answers_are_as_the_document_says(shop: Client) -> None:
+async def test_responses_match_the_openapi_schemas(shop: Client) -> None:
     described = (await shop.ask("GET", "/openapi.json")).body
     assert described["openapi"].startswith("3.1")
     token = (await shop.provision())[0]
@@ -86,7 +86,7 @@ async def test_answers_are_as_the_document_says(shop: Client) -> None:
         jsonschema.validate(reply.body, whole)
 
 
-async def test_who_knows_only_the_document_buys_with_a_cookie(shop: Client) -> None:
+async def test_client_following_only_the_openapi_document_can_buy(shop: Client) -> None:
     """Like a generated client, this takes header and cookie names from the document."""
     whole = (await shop.ask("GET", "/openapi.json")).body
     schemes = whole["components"]["securitySchemes"]
@@ -112,7 +112,9 @@ async def test_who_knows_only_the_document_buys_with_a_cookie(shop: Client) -> N
     assert (await call("/api/orders", purchase)).status == 201
 
 
-async def test_refusals_carry_the_headers_that_http_wants(shop: Client) -> None:
+async def test_error_responses_401_and_405_include_required_headers(
+    shop: Client,
+) -> None:
     """See RFC 9110, sections 15.5.2 and 15.5.6."""
     wrong = {"name": "nobody", "password": "a long password"}
     nobody = await shop.ask("GET", f"{shop.rung.admin['urls'][0]}/admin/ledger")
@@ -128,19 +130,21 @@ async def test_refusals_carry_the_headers_that_http_wants(shop: Client) -> None:
     assert other.headers["Allow"] == "GET,HEAD,POST"
 
 
-async def test_health_routes_answer(shop: Client) -> None:
+async def test_health_check_routes_return_200(shop: Client) -> None:
     for path in ("/live", "/ready", "/health"):
         assert (await shop.ask("GET", path)).status == 200
 
 
-async def test_what_is_not_there_is_said_in_json(shop: Client) -> None:
+async def test_unknown_route_or_method_returns_a_json_error(shop: Client) -> None:
     assert (await shop.ask("GET", "/api/candles")).reason == "no_such_page"
     assert (await shop.ask("PATCH", "/api/orders")).reason == "method_not_allowed"
     token = (await shop.provision())[0]
     assert (await shop.ask("POST", "/api/orders/1/melt", token=token)).status == 404
 
 
-async def test_bodies_are_bounded_and_must_be_json_objects(shop: Client) -> None:
+async def test_request_bodies_must_be_json_objects_within_the_size_limit(
+    shop: Client,
+) -> None:
     token = (await shop.provision())[0]
     big = await shop.ask("POST", "/api/orders", {"reference": "0" * 20_000}, token)
     assert (big.status, big.reason) == (413, "body_too_large")
@@ -160,14 +164,16 @@ async def test_bodies_are_bounded_and_must_be_json_objects(shop: Client) -> None
             assert found["error"]["reason"] == "malformed_request"
 
 
-async def test_a_request_id_is_echoed_or_made(shop: Client) -> None:
+async def test_request_id_is_echoed_if_valid_and_generated_otherwise(
+    shop: Client,
+) -> None:
     given = await shop.ask("GET", "/live", headers={"X-Request-Id": "abc-1"})
     assert given.headers["X-Request-ID"] == "abc-1"
     made = await shop.ask("GET", "/live", headers={"X-Request-Id": "<script>"})
     assert made.headers["X-Request-ID"].isalnum()
 
 
-async def test_metrics_count_orders(shop: Client) -> None:
+async def test_metrics_endpoint_exports_the_order_counter(shop: Client) -> None:
     token = (await shop.provision())[0]
     await shop.buy(token)
     reply = await shop.ask("GET", shop.rung.admin["urls"][0] + "/metrics")
@@ -176,7 +182,7 @@ async def test_metrics_count_orders(shop: Client) -> None:
     assert 'route="/api/orders/{id}"' in text or 'route="/api/orders"' in text
 
 
-async def test_the_private_address_wants_the_admin_token(shop: Client) -> None:
+async def test_admin_routes_require_the_admin_token(shop: Client) -> None:
     base = shop.rung.admin["urls"][0]
     token = (await shop.provision())[0]
     for sent in (None, token, shop.rung.admin["token"] + "x"):
@@ -195,7 +201,7 @@ async def test_provisioning_again_keeps_the_account(shop: Client) -> None:
         assert seen.body["name"] == "keep-0"
 
 
-async def test_the_log_is_json_without_secrets(shop: Client) -> None:
+async def test_access_log_is_json_and_contains_no_secrets(shop: Client) -> None:
     token = (await shop.provision())[0]
     reply = await shop.buy(token)
     log = shop.rung.layout.log("app1")

@@ -10,7 +10,7 @@ from tests.central_baseline.client import DESIGN, Client, fresh_reference
 RARE = {"shape": 4, "size": 2, "scent": 5}  # used by one test only
 
 
-async def test_a_retry_gets_the_first_answer_whatever_happened_since(
+async def test_retried_purchase_returns_the_original_response(
     shop: Client,
 ) -> None:
     token = (await shop.provision())[0]
@@ -26,7 +26,7 @@ async def test_a_retry_gets_the_first_answer_whatever_happened_since(
     assert (await shop.ask("GET", order, token=token)).body["status"] == "cancelled"
 
 
-async def test_twenty_retries_at_once_make_one_order(shop: Client) -> None:
+async def test_twenty_concurrent_retries_create_one_order(shop: Client) -> None:
     token = (await shop.provision())[0]
     reference, price = fresh_reference(), await shop.price()
     answers = await asyncio.gather(
@@ -38,7 +38,9 @@ async def test_twenty_retries_at_once_make_one_order(shop: Client) -> None:
     assert [order["replays"] for order in audited] == [19]
 
 
-async def test_a_reference_does_not_stand_for_another_purchase(shop: Client) -> None:
+async def test_reusing_an_idempotency_key_for_another_purchase_returns_409(
+    shop: Client,
+) -> None:
     token = (await shop.provision())[0]
     reference = fresh_reference()
     assert (await shop.buy(token, reference)).status == 201
@@ -46,14 +48,14 @@ async def test_a_reference_does_not_stand_for_another_purchase(shop: Client) -> 
     assert (other.status, other.reason) == (409, "already_placed")
 
 
-async def test_two_buyers_may_choose_the_same_reference(shop: Client) -> None:
+async def test_two_buyers_may_use_the_same_idempotency_key(shop: Client) -> None:
     alice, bob = await shop.provision(2)
     reference = fresh_reference()
     bought = [await shop.buy(alice, reference), await shop.buy(bob, reference)]
     assert [answer.status for answer in bought] == [201, 201]
 
 
-async def test_the_last_candles_are_sold_once(shop: Client) -> None:
+async def test_concurrent_buyers_cannot_oversell_the_stock(shop: Client) -> None:
     owner = (await shop.provision(roles=["owner"]))[0]
     buyers = await shop.provision(12)
     catalogue = (await shop.ask("GET", "/api/catalogue")).body
@@ -69,7 +71,7 @@ async def test_the_last_candles_are_sold_once(shop: Client) -> None:
     assert {(a.status, a.reason) for a in refused} == {(409, "out_of_stock")}
 
 
-async def test_a_new_price_is_not_charged_to_who_agreed_to_the_old(
+async def test_purchase_at_the_old_price_is_rejected_after_a_price_rise(
     shop: Client,
 ) -> None:
     owner = (await shop.provision(roles=["owner"]))[0]
@@ -87,7 +89,9 @@ async def test_a_new_price_is_not_charged_to_who_agreed_to_the_old(
     assert (paid_old.status, paid_old.reason) == (422, "wrong_payment")
 
 
-async def test_orders_of_others_are_neither_read_nor_moved(shop: Client) -> None:
+async def test_customer_cannot_read_or_change_another_customers_order(
+    shop: Client,
+) -> None:
     alice, eve = await shop.provision(2)
     moulder = (await shop.provision(roles=["moulder"]))[0]
     order = f"/api/orders/{(await shop.buy(alice)).body['id']}"
@@ -112,7 +116,9 @@ async def test_staff_list_finished_orders_newest_first(shop: Client) -> None:
         before = page["next_before"]
 
 
-async def test_own_orders_come_in_pages_and_by_reference(shop: Client) -> None:
+async def test_customer_can_list_orders_by_page_or_idempotency_key(
+    shop: Client,
+) -> None:
     token = (await shop.provision())[0]
     price = await shop.price()
     bought = [(await shop.buy(token, price=price)).body for _ in range(3)]
@@ -134,7 +140,7 @@ async def test_own_orders_come_in_pages_and_by_reference(shop: Client) -> None:
     assert one.body["orders"] == [bought[1]]
 
 
-async def test_two_steps_at_once_move_an_order_once(shop: Client) -> None:
+async def test_concurrent_identical_actions_change_an_order_once(shop: Client) -> None:
     buyer = (await shop.provision())[0]
     moulder = (await shop.provision(roles=["moulder"]))[0]
     order = f"/api/orders/{(await shop.buy(buyer)).body['id']}"
@@ -163,7 +169,7 @@ async def test_two_steps_at_once_move_an_order_once(shop: Client) -> None:
         ({"discount": "1"}, "'discount'"),
     ],
 )
-async def test_a_malformed_purchase_is_told_by_its_field(
+async def test_malformed_purchase_error_names_the_invalid_field(
     shop: Client, changes: dict[str, object], told: str
 ) -> None:
     token = (await shop.provision())[0]
@@ -172,7 +178,7 @@ async def test_a_malformed_purchase_is_told_by_its_field(
     assert told in reply.body["error"]["message"]
 
 
-async def test_a_write_says_when_it_was_so_that_any_server_shows_it(
+async def test_only_write_responses_carry_the_last_write_header(
     shop: Client,
 ) -> None:
     """Another app server's cached catalogue may predate the write."""

@@ -120,7 +120,7 @@ async def orders_of(client: Client, token: str) -> list[dict[str, Any]]:
     return found
 
 
-async def test_a_purchase_that_waits_for_a_standby_is_made_once(
+async def test_purchase_blocked_on_a_standby_is_placed_once(
     hasty: Client, outage: Outage
 ) -> None:
     token = (await hasty.provision())[0]
@@ -136,7 +136,7 @@ async def test_a_purchase_that_waits_for_a_standby_is_made_once(
     assert references.count(reference) == 1
 
 
-async def test_nobody_is_refused_whose_purchase_may_still_succeed(
+async def test_retry_is_not_rejected_while_the_purchase_may_still_commit(
     hasty: Client, outage: Outage
 ) -> None:
     """The blocked order is not yet visible to the query that checks the price."""
@@ -155,7 +155,9 @@ async def test_nobody_is_refused_whose_purchase_may_still_succeed(
     assert (again.status, again.body["id"]) == (200, order["id"])
 
 
-async def test_the_same_holds_for_a_batch(hasty: Client, outage: Outage) -> None:
+async def test_retry_is_not_rejected_while_the_batch_may_still_commit(
+    hasty: Client, outage: Outage
+) -> None:
     token = (await hasty.provision())[0]
     price = await hasty.price()
     order = {"design": DESIGN, "quantity": 1, "maximum_price": str(price)}
@@ -170,7 +172,7 @@ async def test_the_same_holds_for_a_batch(hasty: Client, outage: Outage) -> None
     assert len(await orders_of(hasty, token)) == 2
 
 
-async def test_steps_and_withdrawals_that_wait_are_not_called_undone(
+async def test_blocked_actions_and_withdrawals_report_an_unknown_outcome(
     hasty: Client, outage: Outage
 ) -> None:
     token = (await hasty.provision())[0]
@@ -185,7 +187,7 @@ async def test_steps_and_withdrawals_that_wait_are_not_called_undone(
     assert told(await hasty.ask("POST", steps[0], token=token)) == (409, "wrong_status")
 
 
-async def test_a_name_that_is_being_registered_is_not_called_free(
+async def test_blocked_registration_reports_an_unknown_outcome(
     hasty: Client, outage: Outage
 ) -> None:
     credentials = {"name": f"w{os.urandom(6).hex()}", "password": "correct horse"}
@@ -196,7 +198,7 @@ async def test_a_name_that_is_being_registered_is_not_called_free(
     assert (await hasty.ask("POST", "/api/session", credentials)).status == 200
 
 
-async def test_who_waits_for_others_has_certainly_not_bought(
+async def test_purchase_that_times_out_on_a_lock_places_no_order(
     hasty: Client, sql: Connect
 ) -> None:
     token = (await hasty.provision())[0]
@@ -209,7 +211,7 @@ async def test_who_waits_for_others_has_certainly_not_bought(
     assert await orders_of(hasty, token) == []
 
 
-async def test_a_step_is_not_refused_while_one_is_under_way(
+async def test_order_action_is_not_rejected_while_another_is_in_progress(
     hasty: Client, sql: Connect
 ) -> None:
     """The step in flight may be the same one, submitted before the deadline."""
@@ -232,7 +234,7 @@ async def test_a_step_is_not_refused_while_one_is_under_way(
         await clock.execute("UPDATE shop_state SET frozen_at_s = NULL")
 
 
-async def test_a_cancelled_wait_is_no_success_in_any_language(
+async def test_cancelled_replication_wait_is_detected_in_any_server_language(
     outage: Outage, sql: Connect, shop: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """PostgreSQL reports the cancellation as a warning, which is in German here."""

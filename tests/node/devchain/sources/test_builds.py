@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.devchain.sources.imports import Imports, read_solidity
+from chandlery.node.devchain.sources.imports import ImportResolver, read_solidity
 from chandlery.node.devchain.sources.project import Project
 from chandlery.node.devchain.sources.source_map import SourcesError
 from chandlery.testing import DevChain
@@ -117,7 +117,9 @@ def test_changed_remappings_cause_a_new_build(tool, tmp_path, request):
 class TestWithoutACompiler:
     @pytest.mark.parametrize("kind", OUTPUTS)
     @pytest.mark.parametrize("edited", ["Vault.sol", "Rates.sol"])
-    def test_output_older_than_a_source_is_refused(self, tmp_path, kind, edited):
+    def test_build_output_older_than_its_source_is_rejected(
+        self, tmp_path, kind, edited
+    ):
         sources = {"Vault.sol": VAULT % "./Rates.sol", "Rates.sol": RATES % 1}
         write(tmp_path, sources | {"Vault.json": OUTPUTS[kind]})
         project = Project(tmp_path)
@@ -126,7 +128,7 @@ class TestWithoutACompiler:
         with pytest.raises(SourcesError, match=f"{edited} was changed"):
             project.find("Vault")
 
-    def test_outdated_output_is_also_refused_by_its_path(self, tmp_path):
+    def test_stale_build_output_is_rejected_when_given_by_path(self, tmp_path):
         write(tmp_path, {"Vault.sol": "contract Vault {}"})
         write(tmp_path, {"Vault.json": OUTPUTS["combined"]})
         make_newer(tmp_path / "Vault.sol")
@@ -141,7 +143,7 @@ class TestWithoutACompiler:
             Project(tmp_path).find("Vault")
 
     @pytest.mark.needs("git")
-    def test_the_file_order_of_a_checkout_does_not_outdate_output(self, tmp_path):
+    def test_checkout_file_timestamps_do_not_mark_build_output_as_stale(self, tmp_path):
         write(tmp_path, {"Vault.sol": "contract Vault {}", "Vault.json": CODE})
         git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.com"]
         for words in ("init", "add .", "commit -m first"):
@@ -153,7 +155,9 @@ class TestWithoutACompiler:
         with pytest.raises(SourcesError, match="was changed"):
             Project(tmp_path).find("Vault")
 
-    def test_different_builds_are_refused_unless_one_is_the_build_tools(self, tmp_path):
+    def test_ambiguous_artifacts_are_rejected_unless_one_is_from_build_tool(
+        self, tmp_path
+    ):
         old, project = OUTPUTS["hardhat"], Project(tmp_path)
         write(tmp_path, {"a/Vault.json": old, "b/Vault.json": old})
         assert project.find("Vault").creation == "6001"
@@ -177,17 +181,19 @@ class TestWithoutACompiler:
         with pytest.raises(SourcesError, match=r"Vault\.sol was removed"):
             Project(tmp_path).find("Vault")
 
-    def test_a_missing_library_is_named(self, tmp_path):
+    def test_missing_library_error_names_the_library(self, tmp_path):
         links = {"src/Rates.sol": {"Rates": [{"start": 1, "length": 20}]}}
         code = {"abi": [], "bytecode": f"0x73__${'1' * 34}$__", "linkReferences": links}
         write(tmp_path, {"node_modules/vault/Vault.json": code})
         project = Project(tmp_path)
         with pytest.raises(SourcesError, match=r"library src/Rates\.sol:Rates"):
-            project.libraries_of(project.find("vault/Vault.json"))
+            project.linked_libraries(project.find("vault/Vault.json"))
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_comments_and_strings_define_and_import_nothing(tmp_path: Path, encoding):
+def test_imports_and_contracts_in_comments_and_strings_are_ignored(
+    tmp_path: Path, encoding
+):
     text = """// import "a.sol"; contract A\r
     import {B, /* it's */ C}\r from './b.sol';
     abstract contract D { string s = "//contract E"; } library F {}"""
@@ -200,7 +206,7 @@ def test_the_remapping_with_the_longest_context_and_prefix_applies(tmp_path):
     write(
         tmp_path, {"remappings.txt": "a/b/=y/\na/=x/\nold:a/=z/", "lib/c/src/C.sol": ""}
     )
-    resolve = Imports(tmp_path).resolve
+    resolve = ImportResolver(tmp_path).resolve
     assert resolve("a/b/A.sol", "src/M.sol") == "y/A.sol"
     assert resolve("a/b/A.sol", "old/M.sol") == "z/b/A.sol"
     assert (

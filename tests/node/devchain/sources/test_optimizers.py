@@ -64,7 +64,7 @@ def failures(folder: Path, build: Mapping[str, Any]) -> dict[str, str | None]:
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(at, marks=pytest.mark.long) for at in range(1, 40))]
 )
-def test_a_line_is_right_or_absent_whatever_the_optimizer_shares(
+def test_optimized_code_reports_the_correct_source_line_or_none(
     seed: int, tmp_path: Path
 ) -> None:
     numbers = range(seed * CONTRACTS, (seed + 1) * CONTRACTS)
@@ -85,7 +85,7 @@ def test_a_line_is_right_or_absent_whatever_the_optimizer_shares(
         assert len(named) >= share * len({*plain.values()})
 
 
-def test_of_two_statements_that_say_the_same_the_other_is_not_named(
+def test_identical_revert_statements_are_not_confused_by_optimizer(
     tmp_path: Path,
 ) -> None:
     sources = {"C.sol": {"content": Writer(44).contract()}}
@@ -101,7 +101,7 @@ def test_of_two_statements_that_say_the_same_the_other_is_not_named(
         (86, "f1(1)", '68 require(v17, "too little");'),
     ],
 )
-def test_the_require_is_named_and_not_where_its_truth_was_found(
+def test_failure_maps_to_the_require_line_and_not_to_its_condition(
     seed: int, call: str, line: str, tmp_path: Path
 ) -> None:
     sources = {"C.sol": {"content": Writer(seed).contract()}}

@@ -7,11 +7,15 @@ from typing import Any
 import pytest
 from eth_abi import encode
 
-from chandlery.node.devchain.sources.interfaces import Interface, Value, shown
+from chandlery.node.devchain.sources.interfaces import (
+    AbiDecoder,
+    AbiParameter,
+    format_value,
+)
 from chandlery.node.devchain.sources.project import Project, Sources
 from chandlery.node.devchain.sources.solidity import (
-    instructions_of,
-    unclear_counters,
+    disassemble,
+    unreliable_counters,
 )
 from chandlery.node.devchain.sources.source_map import SourcesError
 from chandlery.node.primitives.keccak import keccak256
@@ -95,7 +99,7 @@ def project(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("name", ["Box", f"{BOX}:Box", "Box.sol:Box", "Box.sol"])
-def test_a_contract_has_its_code_and_the_lines_of_all_its_files(
+def test_found_contract_has_bytecode_and_source_lines_of_its_imports(
     project: Path, name: str
 ) -> None:
     found = Project(project).find(name)
@@ -104,7 +108,7 @@ def test_a_contract_has_its_code_and_the_lines_of_all_its_files(
     assert set(found.map.statements().values()) == STATEMENTS | IMPORTED
 
 
-def test_a_folder_of_artifacts_is_read_as_it_is(project: Path) -> None:
+def test_artifact_directory_is_read_ignoring_unrelated_files(project: Path) -> None:
     [folder] = [at for at in (project / "out", project / "artifacts") if at.exists()]
     write(folder / "notes.json", {"by": "somebody else"})
     boxes = [made for made in Sources.read([folder]).contracts if made.name == "Box"]
@@ -120,18 +124,18 @@ def test_an_artifact_older_than_its_source_is_refused(project: Path) -> None:
         Project(project).find("Box")
 
 
-def test_a_source_without_an_artifact_is_told_with_the_command(project: Path) -> None:
+def test_uncompiled_source_error_suggests_the_build_command(project: Path) -> None:
     (project / "src/Lid.sol").write_text("contract Lid {}")
     with pytest.raises(SourcesError, match=r"Lid\.sol is not compiled yet: run `"):
         Project(project).find("Lid")
 
 
-def test_a_misspelt_name_is_told_with_the_nearest_artifact(project: Path) -> None:
+def test_misspelt_contract_name_suggests_the_closest_artifact(project: Path) -> None:
     with pytest.raises(SourcesError, match=r"no contract called Bax in .*'Box'"):
         Project(project).find("Bax")
 
 
-def test_of_several_contracts_of_a_name_one_is_found_as_the_message_writes_it(
+def test_duplicate_contract_name_is_resolved_by_qualified_path(
     project: Path,
 ) -> None:
     [artifact] = project.glob("*/**/Box.sol/Box.json")
@@ -144,7 +148,7 @@ def test_of_several_contracts_of_a_name_one_is_found_as_the_message_writes_it(
     assert Project(project).find("old/Box.sol:Box").creation == "60"
 
 
-def test_an_output_may_have_any_name_and_an_interface_needs_no_code(
+def test_compiler_output_with_any_file_name_and_bare_abi_are_found(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "my project").mkdir()
@@ -155,7 +159,7 @@ def test_an_output_may_have_any_name_and_an_interface_needs_no_code(
     assert (found.find("IBox").creation, len(found.find("IBox").abi)) == ("", 8)
 
 
-def test_a_source_without_a_project_is_told_with_a_command_that_works(
+def test_source_outside_a_project_suggests_a_solc_command(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "my shop").mkdir()
@@ -191,33 +195,33 @@ ABI = [
     {"type": "error", "name": "No", "inputs": [parameter("bool", "really")]},
     {"type": "fallback"},
 ]
-INTERFACE = Interface(ABI, lambda at: f"<{at.hex()[:2]}>")
+INTERFACE = AbiDecoder(ABI, lambda at: f"<{at.hex()[:2]}>")
 
 
 def selector(signature: str) -> bytes:
     return keccak256(signature.encode())[:4]
 
 
-def test_arguments_have_names_also_inside_tuples_and_lists() -> None:
+def test_decoded_call_shows_argument_names_inside_tuples_and_arrays() -> None:
     data = encode(["(address,uint8[2])[]", "bytes"], [[(ALICE, [1, 2])], b"\7"])
     call = INTERFACE.call(selector("buy((address,uint8[2])[],bytes)") + data)
     assert call == "buy(orders=[(buyer=<a1>, counts=[1, 2])], 0x07)"
 
 
-def test_the_number_of_topics_tells_events_of_one_signature_apart() -> None:
+def test_events_with_same_signature_are_distinguished_by_topic_count() -> None:
     topic, word = keccak256(b"Moved(uint256)"), bytes(31) + b"\7"
     assert INTERFACE.event([topic], word) == "Moved(id=7)"
     assert INTERFACE.event([topic, word], b"") == "Moved(number=7)"
     assert INTERFACE.event([], word) is None
 
 
-def test_of_an_indexed_text_there_is_only_a_hash() -> None:
+def test_indexed_string_is_shown_as_its_hash() -> None:
     topic, digest = keccak256(b"Said(string)"), keccak256(b"hello")
     assert INTERFACE.event([topic, digest], b"") == f"Said(0x{digest.hex()})"
 
 
 @pytest.mark.parametrize("data", [b"", b"\1\2", selector("No(bool)"), bytes(36)])
-def test_what_is_something_else_is_left_to_the_caller(data: bytes) -> None:
+def test_unknown_data_decodes_to_none(data: bytes) -> None:
     assert INTERFACE.error(data) is None
     assert INTERFACE.call(data) is None
     assert INTERFACE.answer(data, data) is None
@@ -228,13 +232,13 @@ def test_a_custom_error_is_decoded() -> None:
     assert found == "No(really=true)"
 
 
-def test_values_steer_no_terminal_and_fill_no_screen() -> None:
-    kinds = [Value("string", "", ())]
+def test_displayed_values_are_escaped_and_truncated() -> None:
+    kinds = [AbiParameter("string", "", ())]
     text = "\x1b[2J\x9b1m\u202e\n"
-    found = Interface([]).values(kinds, encode(["string"], [text]))
+    found = AbiDecoder([]).format_values(kinds, encode(["string"], [text]))
     assert found == '"\\x1b[2J\\x9b1m\\u202e\\n"'
-    assert len(shown("x" * 9_999)) < 300
-    assert shown(bytes(9_999)).endswith("(9,999 bytes)")
+    assert len(format_value("x" * 9_999)) < 300
+    assert format_value(bytes(9_999)).endswith("(9,999 bytes)")
 
 
 # These tests check which optimized instructions have an unambiguous source position.
@@ -242,11 +246,11 @@ def test_values_steer_no_terminal_and_fill_no_screen() -> None:
 
 def unclear(raw: bytes, marks: str = "", helpers: frozenset[int] = frozenset()) -> str:
     """Return the ambiguous program counters. `marks` come from the source map."""
-    found = unclear_counters(list(instructions_of(raw)), marks, helpers)
+    found = unreliable_counters(list(disassemble(raw)), marks, helpers)
     return " ".join(map(str, sorted(found)))
 
 
-def test_a_failure_that_two_places_jump_to_is_of_neither() -> None:
+def test_revert_reached_by_two_jumps_has_no_source_position() -> None:
     first = (1, 14, "JUMPI", "STOP")  # program counters 0 2 4 5
     second = ("JUMPDEST", 2, 14, "JUMP", "STOP", "STOP")  # counters 6 7 9 11 12 13
     failure = ("JUMPDEST", 0, 0, "REVERT")  # counters 14 15 16 17
@@ -255,7 +259,7 @@ def test_a_failure_that_two_places_jump_to_is_of_neither() -> None:
     assert unclear(code(*first, *alone, *failure)) == ""
 
 
-def test_a_function_that_only_fails_has_a_position_whoever_calls_it() -> None:
+def test_revert_only_function_keeps_its_source_position() -> None:
     calls = (14, "JUMP", 14, "JUMP", 14, "JUMP", "STOP", "STOP", "STOP", "STOP", "STOP")
     failure = ("JUMPDEST", 0, 0, "REVERT")
     raw = code(*calls, *failure)
@@ -264,7 +268,7 @@ def test_a_function_that_only_fails_has_a_position_whoever_calls_it() -> None:
     assert unclear(raw, "-i-i-i", frozenset({14})) == "14 15 16 17"
 
 
-def test_where_several_calls_return_to_is_of_none_of_them() -> None:
+def test_return_point_shared_by_several_calls_has_no_source_position() -> None:
     call = (12, 11, "JUMP")  # returns to 12
     raw = code(*call, *call, "STOP", "JUMPDEST", "JUMPDEST", "STOP")
     assert unclear(raw, "--i--i") == "12 13"

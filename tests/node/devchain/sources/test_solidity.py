@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.devchain.sources.project import Sources, last_counters
+from chandlery.node.devchain.sources.project import Sources, last_program_counters
 from chandlery.node.devchain.sources.source_map import SourcesError
 from chandlery.node.primitives.keccak import keccak256
 from tests.node.devchain.asking import dev_chain
@@ -82,7 +82,7 @@ IMPORTED = {("src/Math.sol", 6)}
     ],
     ids=["build-info", "standard-json", "combined-json", "artifact"],
 )
-def test_every_form_gives_the_lines_of_statements(
+def test_every_compiler_output_format_yields_statement_lines(
     build: dict[str, Any], project: Path, form: Any, lines: set[tuple[str, int]]
 ) -> None:
     path = project / "compiled.json"
@@ -98,7 +98,7 @@ def test_every_form_gives_the_lines_of_statements(
     ("value", "line"),
     [(LIMIT + 1, "src/Box.sol:20 revert TooLarge"), (2**255, "src/Math.sol:6 return")],
 )
-async def test_a_deployed_contract_is_known_and_its_failure_has_a_line(
+async def test_failure_in_deployed_contract_maps_to_its_source_line(
     build: dict[str, Any], value: int, line: str
 ) -> None:
     code = build["output"]["contracts"][BOX]["Box"]["evm"]["bytecode"]["object"]
@@ -112,13 +112,13 @@ async def test_a_deployed_contract_is_known_and_its_failure_has_a_line(
         trace = await ask("debug_traceTransaction", sent["transactionHash"], {})
         deployed = await ask("eth_getCode", made["contractAddress"], "latest")
     found = sources.line_of(
-        bytes.fromhex(deployed[2:]), last_counters(trace["structLogs"], 0)
+        bytes.fromhex(deployed[2:]), last_program_counters(trace["structLogs"], 0)
     )
     assert found is not None
     assert found.startswith(line)
 
 
-async def test_code_that_statements_share_has_the_right_line_or_none() -> None:
+async def test_code_shared_by_statements_maps_to_correct_line_or_none() -> None:
     """Each input makes one statement fail. solc merges the failure paths of several
     statements when it optimizes for size or compiles via IR.
     """
@@ -138,7 +138,7 @@ async def test_code_that_statements_share_has_the_right_line_or_none() -> None:
                 if trace["failed"] and number == "0":
                     break  # there are no more functions
                 if trace["failed"]:
-                    steps = last_counters(trace["structLogs"], 0)
+                    steps = last_program_counters(trace["structLogs"], 0)
                     output = bytes.fromhex(trace["returnValue"].removeprefix("0x"))
                     said = sources.line_of(deployed, steps, output)
                     assert said is None or said.startswith(f"{path}:{wanted[number]} ")
@@ -147,19 +147,17 @@ async def test_code_that_statements_share_has_the_right_line_or_none() -> None:
     assert found.count(None) < len(found) / 5
 
 
-def test_an_interface_alone_is_known_by_the_name_of_its_file(
-    build: dict[str, Any], project: Path
-) -> None:
+def test_bare_abi_is_named_after_its_file(build: dict[str, Any], project: Path) -> None:
     abi = build["output"]["contracts"][BOX]["Box"]["abi"]
     for at, document in enumerate((abi, {"abi": abi})):
         path = project / f"Box{at}.json"
         path.write_text(json.dumps(document))
         [found] = Sources.read([path]).maps
         assert (found.name, list(found.abi)) == (f"Box{at}", abi)
-        assert not found.is_of(bytes(1_000))
+        assert not found.matches_code(bytes(1_000))
 
 
-def test_an_index_of_foundry_lies_among_its_artifacts(project: Path) -> None:
+def test_foundry_build_index_file_is_ignored(project: Path) -> None:
     path = project / "0f3a.json"
     path.write_text('{"id": "0f3a", "source_id_to_path": {"0": "src/Box.sol"}}')
     assert not Sources.read([path])
@@ -175,7 +173,7 @@ def test_an_index_of_foundry_lies_among_its_artifacts(project: Path) -> None:
         '{"contracts": {}, "sourceList": 5}',
     ],
 )
-def test_a_damaged_file_is_named_with_what_to_do(project: Path, text: str) -> None:
+def test_damaged_compiler_output_error_names_the_file(project: Path, text: str) -> None:
     path = project / "damaged.json"
     path.write_text(text)
     with pytest.raises(SourcesError, match=r"damaged\.json.*solc"):

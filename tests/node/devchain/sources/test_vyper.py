@@ -58,7 +58,7 @@ def bytecode_of(compiled: Path) -> str:
     ("amount", "line", "words"),
     [(8, ASSERTED, "user revert with reason"), (7, SUBTRACTED, "safesub")],
 )
-async def test_a_failure_is_logged_with_its_line(
+async def test_failure_is_logged_with_its_vyper_source_line(
     compiled: Path,
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
@@ -76,7 +76,7 @@ async def test_a_failure_is_logged_with_its_line(
         await ask.send(to=at, data=data, gas="0x20000")
         async with asyncio.timeout(10):
             while f"limit.vy:{line}" not in caplog.text:
-                await ask.node.chain.blocking(lambda: None)
+                await ask.node.chain.run_blocking(lambda: None)
     text = SOURCE.splitlines()[line - 1].strip()
     assert f"limit.vy:{line} ({words}) {text}" in caplog.text
 
@@ -92,7 +92,9 @@ async def test_a_failure_is_logged_with_its_line(
         '{"a":' * 99_999 + "1" + "}" * 99_999,
     ],
 )
-def test_another_file_is_refused_with_what_to_do(tmp_path: Path, text: str) -> None:
+def test_invalid_file_error_suggests_combined_json_output(
+    tmp_path: Path, text: str
+) -> None:
     path = tmp_path / "x.json"
     path.write_text(text)
     with pytest.raises(SourcesError, match="combined_json"):
@@ -101,7 +103,7 @@ def test_another_file_is_refused_with_what_to_do(tmp_path: Path, text: str) -> N
         Sources.read([tmp_path / "none.json"])
 
 
-def test_a_line_of_an_imported_module_is_told_with_its_file(
+def test_failure_in_imported_module_names_its_file_and_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("vyper", reason="the compiler is not installed")

@@ -49,7 +49,7 @@ def with_code(runtime: bytes, at: Address = POOR, **more):
     return {at: AccountOverride(code=runtime, **more)}
 
 
-def test_a_call_returns_the_output_and_keeps_nothing(chain):
+def test_call_returns_output_and_leaves_state_unchanged(chain):
     echo = chain.deploy(ECHO)
     before = chain.view().accounts([ALICE, echo])
     result = call(chain, echo, b"hello", value=5)
@@ -58,7 +58,7 @@ def test_a_call_returns_the_output_and_keeps_nothing(chain):
     assert chain.view().accounts([ALICE, echo]) == before
 
 
-def test_a_revert_is_told_with_its_data(chain):
+def test_reverted_call_returns_its_revert_data(chain):
     result = call(chain, chain.deploy(REVERT), b"why")
     assert (result.output, result.error) == (b"why", "revert")
 
@@ -74,20 +74,20 @@ def test_a_revert_is_told_with_its_data(chain):
         (LOOP, "out of gas"),
     ],
 )
-def test_failures_are_told_in_geths_words(chain, broken, reason):
+def test_call_error_messages_match_geth(chain, broken, reason):
     request = Call(ALICE, POOR, gas=50_000)
     override = with_code(broken)
     result = chain.view().call(request, chain.env(), override)
     assert result.error == reason
 
 
-def test_logs_of_a_call_are_told(chain):
+def test_call_result_includes_logs(chain):
     at = chain.deploy(LOG)
     ((address, topics, data),) = call(chain, at).logs
     assert (address, topics, data) == (at, ((7).to_bytes(32, "big"),), b"")
 
 
-def test_without_fees_neither_funds_for_gas_nor_the_base_fee_are_asked(chain):
+def test_call_without_gas_price_needs_no_funds_and_sees_zero_base_fee(chain):
     at = chain.deploy(BASE_FEE)
     result = chain.view().call(Call(POOR, at), chain.env(), {})
     assert int.from_bytes(result.output, "big") == 0
@@ -105,12 +105,12 @@ def test_without_fees_neither_funds_for_gas_nor_the_base_fee_are_asked(chain):
         ({"authorizations": (b"\xc0",)}, "authorization is not decodable"),
     ],
 )
-def test_what_cannot_begin_says_why(chain, more, says):
+def test_invalid_call_returns_error_with_reason(chain, more, says):
     result = call(chain, BOB, b"x", **more)
     assert says in result.error
 
 
-def test_an_endless_loop_ends_in_a_clear_error(chain):
+def test_infinite_loop_ends_with_execution_timeout(chain):
     at = chain.deploy(LOOP)
     late = call(chain, at, gas=10**12, time_ms=200).error
     assert mentions(late, "execution timeout", "0.2 s")
@@ -118,13 +118,13 @@ def test_an_endless_loop_ends_in_a_clear_error(chain):
     assert chain.view().estimate_gas(endless, chain.env(), {}).error == late
 
 
-def test_a_pairing_that_the_time_does_not_cover_is_not_begun(chain):
+def test_pairing_too_slow_for_the_time_limit_returns_timeout(chain):
     pairing = Address(bytes(19) + b"\x08")
     result = call(chain, pairing, bytes(192 * 100), gas=20_000_000, time_ms=200)
     assert "execution timeout" in result.error
 
 
-def test_a_call_of_a_thousand_frames_works_in_a_thread(chain):
+def test_thousand_nested_calls_run_in_a_worker_thread(chain):
     at = chain.deploy(code(0, 0, 0, 0, 0, "ADDRESS", "GAS", "CALL"))
     results = []
     thread = threading.Thread(
@@ -135,7 +135,7 @@ def test_a_call_of_a_thousand_frames_works_in_a_thread(chain):
     assert results[0].error == ""
 
 
-def test_a_trace_of_a_thousand_frames_works_in_a_thread(chain):
+def test_thousand_nested_calls_are_traced_in_a_worker_thread(chain):
     at = chain.deploy(code(0, 0, 0, 0, 0, "ADDRESS", "GAS", "CALL"))
     view, env, depths = chain.view(), chain.env(), []
 
@@ -154,7 +154,7 @@ def test_a_trace_of_a_thousand_frames_works_in_a_thread(chain):
     assert depths == [1_026]  # The last call fails, because it is too deep.
 
 
-def test_overrides_lie_over_the_state(chain):
+def test_call_sees_storage_and_balance_overrides(chain):
     at = chain.deploy(code(1, "SLOAD", 2, "SLOAD", "ADD", "BALANCE", *RETURN_WORD))
     over = {
         at: AccountOverride(state={1: 5}, state_diff={2: int.from_bytes(POOR, "big")}),
@@ -175,7 +175,7 @@ def test_an_overridden_nonce_decides_the_address_of_a_creation(chain):
     assert first.output != later.output
 
 
-def test_replacing_the_storage_hides_what_was_there(chain):
+def test_state_override_replaces_storage_and_state_diff_merges(chain):
     at = chain.deploy(STORE)
     read = code(0, "SLOAD", *RETURN_WORD)
     chain.send("alice", _stores(at, 0, 9))
@@ -194,7 +194,7 @@ def _stores(at: Address, slot: int, value: int):
     return Draft(at, data=words)
 
 
-def test_a_delegated_account_runs_the_code_it_names(chain):
+def test_call_to_delegated_account_runs_the_delegate_code(chain):
     echo = chain.deploy(ECHO)
     signed = authorization("bob", echo, 0)
     result = call(chain, BOB, b"hi", authorizations=(signed,))
@@ -222,7 +222,7 @@ def test_a_plain_transfer_is_estimated_at_the_intrinsic_gas(chain):
         (code("GAS", 40_000, "GT", "@no", "JUMPI", "STOP", ":no", "INVALID"), b""),
     ],
 )
-def test_an_estimate_is_the_smallest_that_suffices(chain, runtime, data):
+def test_gas_estimate_is_the_minimum_that_succeeds(chain, runtime, data):
     overrides = with_code(runtime)
     request = Call(ALICE, POOR, data)
     gas = estimate(chain, request, overrides)
@@ -230,7 +230,7 @@ def test_an_estimate_is_the_smallest_that_suffices(chain, runtime, data):
     assert not suffices(chain, request, gas - 1, overrides)
 
 
-def test_the_64th_that_a_call_keeps_back_is_part_of_the_estimate(chain):
+def test_estimate_includes_gas_withheld_by_the_63_64_rule(chain):
     needy = code("GAS", 300_000, "GT", "@no", "JUMPI", "STOP", ":no", "INVALID")
     caller = code(*[0] * 5, POOR, "GAS", "CALL", "@yes", "JUMPI", "INVALID", ":yes")
     at = Address(b"\x88" * 20)
@@ -243,7 +243,7 @@ def test_the_64th_that_a_call_keeps_back_is_part_of_the_estimate(chain):
     assert not suffices(chain, request, gas - 1, overrides)
 
 
-def test_a_failing_estimate_gives_the_failure(chain):
+def test_estimate_of_failing_call_returns_its_error(chain):
     at = chain.deploy(REVERT)
     result = estimate(chain, Call(ALICE, at, b"why"))
     assert (result.output, result.error) == (b"why", "revert")
@@ -251,7 +251,7 @@ def test_a_failing_estimate_gives_the_failure(chain):
     assert hungry.error == "gas required exceeds allowance (100000)"
 
 
-def test_an_access_list_names_what_is_touched_and_not_what_is_warm_anyway(chain):
+def test_access_list_has_touched_slots_and_omits_warm_addresses(chain):
     at = chain.deploy(STORE)
     data = (5).to_bytes(32, "big") + (3).to_bytes(32, "big")
     result, listed = chain.view().access_list(Call(ALICE, at, data), chain.env(), {})
@@ -262,7 +262,7 @@ def test_an_access_list_names_what_is_touched_and_not_what_is_warm_anyway(chain)
     assert listed == ((POOR, ()),)
 
 
-def test_proofs_lead_from_the_state_root_to_account_and_slots(chain):
+def test_account_and_storage_proofs_verify_against_state_root(chain):
     at = chain.deploy(STORE)
     chain.send("alice", _stores(at, 0, 9))
     proof = chain.view().proof(at, [0, 1, 50])
@@ -277,7 +277,7 @@ def test_proofs_lead_from_the_state_root_to_account_and_slots(chain):
     assert [value for _, value, _ in proof.storage_proofs] == [9, 9, 0]
 
 
-def test_what_is_not_there_is_proven_absent(chain):
+def test_missing_account_has_a_proof_of_absence(chain):
     proof = chain.view().proof(POOR, [1])
     assert _proven(chain.header.state_root, keccak256(POOR), proof.account_proof) == b""
     assert (proof.balance, proof.nonce, proof.storage_proofs) == (0, 0, ((1, 0, ()),))

@@ -29,7 +29,7 @@ class Frame:
     ("word", "zeros"),
     [(0, 256), (1, 255), (2**255, 0), (2**256 - 1, 0), (2**254, 1), (2**255 - 1, 1)],
 )
-def test_clz_counts_the_zeros_before_the_first_one(word: int, zeros: int) -> None:
+def test_clz_counts_leading_zeros(word: int, zeros: int) -> None:
     frame = Frame()
     frame._stack.push_int(word)
     osaka.clz(frame)
@@ -60,7 +60,7 @@ def numbers(*lengths: int, exponent: int = 0, given: bool = True) -> bytes:
         (b"", 500),
     ],
 )
-def test_modexp_costs_what_its_numbers_take(data: bytes, gas: int) -> None:
+def test_modexp_gas_depends_on_operand_sizes(data: bytes, gas: int) -> None:
     assert osaka.modexp_gas(data) == gas
     frame = Frame(data, 2**30)
     osaka.modexp(frame)
@@ -68,7 +68,7 @@ def test_modexp_costs_what_its_numbers_take(data: bytes, gas: int) -> None:
 
 
 @pytest.mark.parametrize("lengths", [(1_025, 1, 1), (1, 1_025, 1), (1, 1, 2**255)])
-def test_modexp_takes_no_longer_numbers(lengths: tuple[int, int, int]) -> None:
+def test_modexp_rejects_operands_over_1024_bytes(lengths: tuple[int, int, int]) -> None:
     data = b"".join(length.to_bytes(32, "big") for length in lengths)
     with pytest.raises(VMError, match="at most 1024 bytes"):
         osaka.modexp(Frame(data))
@@ -108,12 +108,12 @@ def changed(place: int, word: int) -> bytes:
         (b"", False),
     ],
 )
-def test_a_signature_on_the_other_curve_holds_or_gives_nothing(
+def test_p256verify_returns_output_only_for_valid_signatures(
     data: bytes, is_valid: bool
 ) -> None:
     frame = Frame(data)
     osaka.p256verify(frame)
-    assert frame.output == (osaka.VALID if is_valid else b"")
+    assert frame.output == (osaka.VALID_SIGNATURE_OUTPUT if is_valid else b"")
     assert frame.get_gas_remaining() == 100_000 - 6_900
     with pytest.raises(OutOfGas):
         osaka.p256verify(Frame(data, gas=6_899))

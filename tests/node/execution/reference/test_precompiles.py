@@ -3,7 +3,7 @@
 import pytest
 
 from chandlery.node.execution.executor import Call
-from chandlery.node.execution.select import choose, open_executor
+from chandlery.node.execution.select import choose_executor, open_executor
 from chandlery.node.primitives.types import Address
 from tests.node.execution.local_chain import LocalChain, genesis_for
 from tests.node.execution.signing import address_of
@@ -16,7 +16,9 @@ def chain(request, tmp_path_factory):
     pytest.importorskip({"native": "chandlery_native", "pyevm": "eth"}[request.param])
     genesis = genesis_for()
     folder = tmp_path_factory.mktemp("chain")
-    opened = LocalChain(open_executor(choose(request.param), folder, genesis), genesis)
+    opened = LocalChain(
+        open_executor(choose_executor(request.param), folder, genesis), genesis
+    )
     yield opened
     opened.executor.close()
 
@@ -36,7 +38,9 @@ def chain(request, tmp_path_factory):
         ("", "02", "", ""),
     ],
 )
-def test_modexp(chain, base, exponent, modulus, power):
+def test_modexp_returns_expected_result_for_edge_case_operands(
+    chain, base, exponent, modulus, power
+):
     operands = [bytes.fromhex(text) for text in (base, exponent, modulus)]
     lengths = b"".join(len(operand).to_bytes(32, "big") for operand in operands)
     call = Call(address_of("alice"), MODEXP, data=lengths + b"".join(operands))
@@ -44,7 +48,7 @@ def test_modexp(chain, base, exponent, modulus, power):
     assert (result.error, result.output.hex()) == ("", power)
 
 
-def test_operands_that_are_missing_read_as_zeros(chain):
+def test_modexp_pads_missing_operand_bytes_with_zeros(chain):
     lengths = b"".join(length.to_bytes(32, "big") for length in (0, 3, 2))
     call = Call(address_of("alice"), MODEXP, data=lengths + bytes(3) + b"\x01")
     assert chain.view().call(call, chain.env(), {}).output == bytes((0, 1))

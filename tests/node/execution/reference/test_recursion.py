@@ -8,7 +8,10 @@ import pytest
 
 from chandlery.node.execution.executor import Call, TracerConfig
 from chandlery.node.execution.pyevm import PyEvmExecutor
-from chandlery.node.execution.reference.machine import RECURSION_LIMIT, DeepRecursion
+from chandlery.node.execution.reference.machine import (
+    RECURSION_LIMIT,
+    RecursionLimitRaiser,
+)
 from tests.node.execution.assembler import code
 from tests.node.execution.differential import genesis_with
 from tests.node.execution.local_chain import LocalChain
@@ -41,7 +44,7 @@ def low_limit():
     sys.setrecursionlimit(before)
 
 
-def test_calls_go_as_deep_as_the_evm_lets_them(chain, low_limit):
+def test_calls_reach_maximum_evm_depth_under_low_recursion_limit(chain, low_limit):
     call = Call(address_of("alice"), CONTRACTS[0], gas=GAS)
     view, env = chain.view(), chain.env()
     assert view.call(call, env, {}).error == ""
@@ -52,7 +55,7 @@ def test_calls_go_as_deep_as_the_evm_lets_them(chain, low_limit):
     assert sys.getrecursionlimit() == low_limit
 
 
-def test_creations_go_as_deep_as_their_gas_lets_them(chain, low_limit):
+def test_nested_creations_run_deep_under_low_recursion_limit(chain, low_limit):
     call = Call(address_of("alice"), CONTRACTS[1], gas=GAS)
     view, env = chain.view(), chain.env()
     steps = view.trace_call(call, env, {}, TracerConfig())["structLogs"]
@@ -63,8 +66,8 @@ def test_creations_go_as_deep_as_their_gas_lets_them(chain, low_limit):
     assert sys.getrecursionlimit() == low_limit
 
 
-def test_the_limit_stays_raised_until_the_last_thread_has_left(low_limit):
-    room = DeepRecursion()
+def test_recursion_limit_stays_raised_until_last_thread_exits(low_limit):
+    room = RecursionLimitRaiser()
     inside, leave = threading.Event(), threading.Event()
 
     def stay() -> None:

@@ -57,7 +57,7 @@ def test_refunds_are_at_most_a_fifth_of_the_gas_used(chain):
     assert gas_of(chain, "alice", Draft(at, data=b"\0")) == used - used // 5
 
 
-def test_data_pays_at_least_its_floor(chain):
+def test_calldata_floor_cost_is_charged(chain):
     data = b"\0" * 10 + b"\1" * 100
     floor = 21_000 + 10 * (10 + 4 * 100)
     assert gas_of(chain, "alice", Draft(BOB, data=data)) == floor
@@ -67,7 +67,7 @@ def test_data_pays_at_least_its_floor(chain):
     assert chain.view().balance(ALICE) == before - floor * price
 
 
-def test_a_failing_transaction_pays_all_its_gas_and_a_reverting_one_what_it_used(chain):
+def test_invalid_opcode_consumes_all_gas_but_revert_does_not(chain):
     broken = chain.deploy(code(1, 1, "SSTORE", "INVALID"))
     assert gas_of(chain, "alice", Draft(broken, gas=90_000)) == 90_000
     reverting = chain.deploy(code(1, 1, "SSTORE", 0, 0, "REVERT"))
@@ -97,7 +97,7 @@ def test_a_delegation_is_set_replaced_and_cleared(chain):
 
 
 @pytest.mark.parametrize(("nonce", "chain_id"), [(1, 0), (0, CHAIN_ID + 1)])
-def test_an_authorization_that_does_not_hold_is_passed_over(chain, nonce, chain_id):
+def test_invalid_authorization_is_skipped(chain, nonce, chain_id):
     assert delegate(chain, chain.deploy(code(1)), nonce, chain_id) == 46_000
     assert chain.view().code(BOB) == b""
 
@@ -111,7 +111,7 @@ def test_a_delegated_account_still_sends_and_runs_the_code_when_called(chain):
     assert chain.view().slot(at, 5) == 0
 
 
-def test_a_sender_that_creates_by_its_own_delegated_code_pays_initcode_once(chain):
+def test_create_via_own_delegation_costs_the_same_as_direct_create(chain):
     init = code("CALLER", "SELFDESTRUCT")
     creating = code(init, 0, "MSTORE", 3, 29, 0, "CREATE", "POP")
     at = chain.deploy(creating)
@@ -121,7 +121,7 @@ def test_a_sender_that_creates_by_its_own_delegated_code_pays_initcode_once(chai
     assert own == direct
 
 
-def test_initcode_above_the_limit_ends_the_frame_before_the_balance_is_asked(chain):
+def test_oversized_initcode_fails_the_frame_before_balance_check(chain):
     size = MAX_INITCODE_BYTES + 1
     at = chain.deploy(code(size, 0, 10**30, "CREATE", 7, 0, "SSTORE"))
     _, receipt = chain.send("alice", Draft(at, gas=300_000))
@@ -132,7 +132,7 @@ def test_initcode_above_the_limit_ends_the_frame_before_the_balance_is_asked(cha
     assert chain.view().slot(other, 0) == 7
 
 
-def test_a_contract_destroyed_in_its_own_transaction_is_gone_and_later_only_emptied(
+def test_selfdestruct_deletes_contract_only_in_its_creation_transaction(
     chain,
 ):
     destroying = code(CAROL, "SELFDESTRUCT")
@@ -145,7 +145,7 @@ def test_a_contract_destroyed_in_its_own_transaction_is_gone_and_later_only_empt
     assert chain.view().balance(lasting) == 0
 
 
-def test_a_creation_reports_its_address_and_a_failed_one_none(chain):
+def test_only_successful_creation_reports_a_contract_address(chain):
     executed, _ = chain.send("alice", Draft(data=initcode(code(1)), gas=100_000))
     assert chain.view().code(Address(executed.created[0])) == code(1)
     failed, receipt = chain.send("alice", Draft(data=code("INVALID"), gas=100_000))
@@ -155,7 +155,7 @@ def test_a_creation_reports_its_address_and_a_failed_one_none(chain):
     assert (failed.gas_used, receipt.succeeded) == ((100_000,), False)
 
 
-def test_what_a_child_left_over_comes_back(chain):
+def test_unused_gas_of_child_call_is_returned(chain):
     leaf = chain.deploy(code(1))
     at = chain.deploy(call_to(leaf, gas=50_000))
     used = gas_of(chain, "alice", replace(Draft(at), gas=200_000))

@@ -10,7 +10,7 @@ from chandlery.node.execution.executor import ExecutorFailed
 from chandlery.node.execution.reference import store as store_module
 from chandlery.node.execution.reference.store import (
     FILE_NAME,
-    FORMAT,
+    FORMAT_VERSION,
     StateStore,
     StoredHead,
 )
@@ -31,7 +31,7 @@ def store(tmp_path):
 
 def add(store: StateStore, height: int, value: bytes) -> StoredHead:
     """Store a block that sets every key to the value."""
-    newest = store.newest
+    newest = store.newest_head
     root = newest.root if newest else EMPTY_TRIE_ROOT
     nodes: dict = {}
     root = update(store.node, root, dict.fromkeys(KEYS, value), nodes)
@@ -42,18 +42,18 @@ def add(store: StateStore, height: int, value: bytes) -> StoredHead:
     return head
 
 
-def test_what_is_added_can_be_read_before_and_after_it_is_durable(tmp_path):
+def test_added_state_is_readable_before_and_after_flush(tmp_path):
     store = StateStore(tmp_path, GENESIS)
-    assert store.newest is None
+    assert store.newest_head is None
     first = add(store, 0, b"a" * 40)
-    assert (store.newest, store.durable) == (first, None)
+    assert (store.newest_head, store.durable_head) == (first, None)
     store.flush()
     second = add(store, 1, b"b" * 40)
-    assert (store.newest, store.durable) == (second, first)
+    assert (store.newest_head, store.durable_head) == (second, first)
     store.close()
     again = StateStore(tmp_path, GENESIS)
     for head, value in ((first, b"a" * 40), (second, b"b" * 40)):
-        assert again.at_digest(head.digest) == head
+        assert again.head_by_digest(head.digest) == head
         assert again.digest_at(head.height) == head.digest
         assert get(again.node, head.root, KEYS[3]) == value
         code = b"code of " + value
@@ -61,8 +61,8 @@ def test_what_is_added_can_be_read_before_and_after_it_is_durable(tmp_path):
     again.close()
 
 
-def test_what_was_never_stored_is_a_key_error(store):
-    for look_up in (store.node, store.code, store.at_digest):
+def test_missing_entry_raises_key_error(store):
+    for look_up in (store.node, store.code, store.head_by_digest):
         with pytest.raises(KeyError):
             look_up(Hash32(b"\x07" * 32))
     with pytest.raises(KeyError):
@@ -73,18 +73,18 @@ def test_blocks_are_written_in_batches(store, monkeypatch):
     monkeypatch.setattr(store_module, "FLUSH_BLOCKS", 3)
     add(store, 0, b"a" * 40)
     add(store, 1, b"b" * 40)
-    assert store.durable is None
+    assert store.durable_head is None
     third = add(store, 2, b"c" * 40)
-    assert store.durable == third
+    assert store.durable_head == third
 
 
-def test_many_nodes_are_written_sooner(store, monkeypatch):
+def test_many_pending_trie_nodes_trigger_an_early_flush(store, monkeypatch):
     monkeypatch.setattr(store_module, "FLUSH_NODES", 50)
     head = add(store, 0, b"a" * 40)
-    assert store.durable == head
+    assert store.durable_head == head
 
 
-def test_a_flipped_bit_in_a_node_is_found(tmp_path):
+def test_corrupted_trie_node_is_detected(tmp_path):
     store = StateStore(tmp_path, GENESIS)
     head = add(store, 0, b"a" * 40)
     store.close()
@@ -102,7 +102,7 @@ def test_a_flipped_bit_in_a_node_is_found(tmp_path):
 
 
 @pytest.mark.parametrize("keep", [10, 100, 5_000])
-def test_a_cut_file_is_refused_with_what_to_do(tmp_path, keep):
+def test_truncated_state_file_is_rejected_with_advice(tmp_path, keep):
     store = StateStore(tmp_path, GENESIS)
     head = add(store, 0, b"a" * 40)
     store.close()
@@ -121,7 +121,7 @@ def read_all(directory: Path, head: StoredHead) -> None:
         store.close()
 
 
-def test_a_file_that_is_no_database_is_refused(tmp_path):
+def test_file_that_is_not_a_database_is_rejected(tmp_path):
     (tmp_path / FILE_NAME).write_bytes(b"not a database " * 100)
     with pytest.raises(ExecutorFailed, match="remove the file"):
         StateStore(tmp_path, GENESIS)
@@ -130,7 +130,7 @@ def test_a_file_that_is_no_database_is_refused(tmp_path):
 def test_a_newer_format_is_refused(tmp_path):
     StateStore(tmp_path, GENESIS).close()
     db = sqlite3.connect(tmp_path / FILE_NAME)
-    db.execute(f"PRAGMA user_version = {FORMAT + 1}")
+    db.execute(f"PRAGMA user_version = {FORMAT_VERSION + 1}")
     db.close()
     with pytest.raises(ExecutorFailed, match="newer than"):
         StateStore(tmp_path, GENESIS)
@@ -142,7 +142,7 @@ def test_another_networks_state_is_refused(tmp_path):
         StateStore(tmp_path, Hash32(b"\x02" * 32))
 
 
-def test_a_refused_state_is_not_held_open(tmp_path):
+def test_failed_open_leaves_no_file_handle_open(tmp_path):
     StateStore(tmp_path, GENESIS).close()
     with pytest.raises(ExecutorFailed) as caught:
         StateStore(tmp_path, Hash32(b"\x02" * 32))
@@ -150,25 +150,23 @@ def test_a_refused_state_is_not_held_open(tmp_path):
     assert str(tmp_path / FILE_NAME) not in opened, caught
 
 
-def test_on_a_full_disk_blocks_go_on_and_are_written_when_there_is_room(
-    store, monkeypatch
-):
+def test_state_is_buffered_on_full_disk_and_written_later(store, monkeypatch):
     monkeypatch.setattr(store_module, "FLUSH_BLOCKS", 2)
     add(store, 0, b"a" * 40)
     add(store, 1, b"b" * 40)
-    durable = store.durable
+    durable = store.durable_head
     (pages,) = store._db.execute("PRAGMA page_count").fetchone()
     store._db.execute(f"PRAGMA max_page_count = {pages}")
     for height in range(2, 8):
         newest = add(store, height, bytes([height]) * 400)
         assert get(store.node, newest.root, KEYS[3]) == bytes([height]) * 400
-    assert store.durable == durable
+    assert store.durable_head == durable
     store._db.execute("PRAGMA max_page_count = 1000000")
     newest = add(store, 8, b"c" * 400)
-    assert store.durable == newest
+    assert store.durable_head == newest
 
 
-def test_what_waits_for_a_full_disk_is_limited(store, monkeypatch):
+def test_buffered_state_on_full_disk_is_bounded(store, monkeypatch):
     monkeypatch.setattr(store_module, "FLUSH_BLOCKS", 1)
     monkeypatch.setattr(store_module, "MAX_PENDING_NODES", 300)
     add(store, 0, b"a" * 40)

@@ -65,7 +65,7 @@ def test_every_step_is_logged_with_stack_gas_and_cost(chain):
     assert {s["depth"] for s in steps} == {1}
 
 
-def test_storage_is_told_where_it_is_read_or_written(chain):
+def test_trace_shows_storage_at_sload_and_sstore_steps(chain):
     at = chain.deploy(code(7, 1, "SSTORE", 2, "SLOAD"))
     steps = trace_call(chain, at)["structLogs"]
     one, two, seven = (f"0x{n:064x}" for n in (1, 2, 7))
@@ -77,7 +77,7 @@ def test_storage_is_told_where_it_is_read_or_written(chain):
         assert "stack" not in step
 
 
-def test_memory_and_return_data_are_told_on_demand(chain):
+def test_memory_and_return_data_are_traced_when_enabled(chain):
     echo = chain.deploy(code(9, 0, "MSTORE", 32, 0, "RETURN"))
     at = chain.deploy(call_to(echo) + code("POP"))
     config = TracerConfig("", {"enableMemory": True, "enableReturnData": True})
@@ -87,7 +87,7 @@ def test_memory_and_return_data_are_told_on_demand(chain):
     assert steps[-1]["returnData"] == nine
 
 
-def test_depth_and_the_cost_of_a_call_as_geth_counts_it(chain):
+def test_call_depth_and_gas_cost_match_geth(chain):
     leaf = chain.deploy(code(1))
     at = chain.deploy(call_to(leaf, gas=1_000))
     steps = trace_call(chain, at)["structLogs"]
@@ -111,17 +111,17 @@ def test_the_number_of_steps_is_bounded(chain, monkeypatch):
         trace_call(chain, at)
 
 
-def test_an_unknown_tracer_is_refused_with_those_there_are(chain):
+def test_unknown_tracer_error_lists_supported_tracers(chain):
     with pytest.raises(ValueError, match="callTracer"):
         trace_call(chain, BOB, TracerConfig("prestateTracer"))
 
 
-def test_a_call_that_cannot_begin_has_no_trace(chain):
+def test_tracing_a_call_with_too_little_gas_raises_an_error(chain):
     with pytest.raises(ValueError, match="intrinsic gas too low"):
         trace_call(chain, BOB, gas=1)
 
 
-def test_the_tree_of_calls(traced):
+def test_call_tracer_reports_every_call_type(traced):
     leaf = traced.deploy(code(5, 0, "MSTORE", 32, 0, "RETURN"))
     at = traced.deploy(
         call_to(leaf)
@@ -154,7 +154,7 @@ def test_the_tree_of_calls(traced):
     assert {c["gasUsed"] for c in root["calls"]} == {"0x10"}
 
 
-def test_creations_reverts_and_destruction_appear_in_the_tree(traced):
+def test_call_tracer_shows_create_revert_and_selfdestruct(traced):
     child = code(ALICE, "SELFDESTRUCT")
     at = traced.deploy(
         code(child, 0, "MSTORE", len(child), 32 - len(child), 2, "CREATE")
@@ -182,7 +182,7 @@ def test_a_creating_transaction_is_traced_with_its_code(traced):
     assert root["input"] == hex_of(initcode(runtime))
 
 
-def test_logs_and_depth_of_the_tree_follow_the_options(traced):
+def test_call_tracer_honours_with_log_and_only_top_call(traced):
     leaf = traced.deploy(code(7, 0, 0, "LOG1"))
     at = traced.deploy(call_to(leaf))
     traced.send("alice", Draft(at))

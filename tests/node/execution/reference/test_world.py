@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from chandlery.node.chain.genesis import GenesisAccount, state_root_of
+from chandlery.node.chain.genesis import GenesisAccount, compute_state_root
 from chandlery.node.execution.reference.world import Account, WorldState
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
 from chandlery.node.primitives.types import Address
@@ -37,7 +37,7 @@ class Model:
         return self.accounts.setdefault(at, blank)
 
     def root(self) -> bytes:
-        return state_root_of(
+        return compute_state_root(
             {
                 at: GenesisAccount(a["balance"], a["nonce"], a["code"], a["storage"])
                 for at, a in self.accounts.items()
@@ -87,7 +87,7 @@ def sealed(source: MemorySource, world: WorldState) -> WorldState:
     return WorldState(source, result.root)
 
 
-def test_a_deletion_that_is_undone_gives_the_storage_back():
+def test_reverting_account_deletion_restores_its_storage():
     source = MemorySource()
     world = WorldState(source, EMPTY_TRIE_ROOT)
     world.set_balance(ADDRESSES[0], 1)
@@ -101,7 +101,7 @@ def test_a_deletion_that_is_undone_gives_the_storage_back():
 
 
 @given(st.lists(steps, max_size=40))
-def test_any_history_gives_the_root_of_its_outcome(history):
+def test_random_operations_give_same_state_and_root_as_model(history):
     source, model = MemorySource(), Model()
     world = WorldState(source, EMPTY_TRIE_ROOT)
     snapshots: list = []
@@ -132,7 +132,7 @@ def world():
     return WorldState(MemorySource(), EMPTY_TRIE_ROOT)
 
 
-def test_touched_empty_accounts_vanish_with_the_transaction(world):
+def test_touched_empty_accounts_are_deleted_at_end_of_transaction(world):
     at, other, third = ADDRESSES
     world.add_balance(at, 0)
     world.add_balance(other, 1)
@@ -144,7 +144,7 @@ def test_touched_empty_accounts_vanish_with_the_transaction(world):
     assert world.find(other) == Account(balance=1)
 
 
-def test_an_original_value_is_that_before_the_transaction(world):
+def test_original_slot_value_is_from_start_of_transaction(world):
     at = ADDRESSES[0]
     world.set_nonce(at, 1)
     world.set_slot(at, 0, 5)
@@ -158,7 +158,7 @@ def test_an_original_value_is_that_before_the_transaction(world):
     assert world.original_slot(at, 0) == 6
 
 
-def test_what_was_accessed_is_forgotten_with_the_transaction(world):
+def test_warm_set_and_transient_storage_are_cleared_per_transaction(world):
     world.put(world.warm, ADDRESSES[0], True)
     world.put(world.transient, (ADDRESSES[0], 1), b"\1")
     mark = world.snapshot()
@@ -170,7 +170,7 @@ def test_what_was_accessed_is_forgotten_with_the_transaction(world):
     assert not world.transient
 
 
-def test_an_abandoned_transaction_leaves_nothing(world):
+def test_abandoned_transaction_leaves_state_unchanged(world):
     at = ADDRESSES[0]
     world.set_nonce(at, 1)
     world.set_slot(at, 0, 5)

@@ -64,7 +64,9 @@ def test_calls_and_events_are_decoded_and_failures_explained(
     assert "not_authorized" in shown
 
 
-def test_blocks_appear_as_they_are_made(shop: Shop, open_page: Visit) -> None:
+def test_new_blocks_appear_without_reloading_the_page(
+    shop: Shop, open_page: Visit
+) -> None:
     page = open_page(shop.chain.serve())
     page.until(lambda: page.text("#live") == "live", "the WebSocket is open")
     height = int(shop.chain.request("eth_blockNumber"), 16)
@@ -73,7 +75,7 @@ def test_blocks_appear_as_they_are_made(shop: Shop, open_page: Visit) -> None:
     page.wait_for(f"a[href='#block/{height + 1}']")
 
 
-def test_a_refusal_is_retried_and_a_block_before_the_subscription_is_shown(
+def test_explorer_retries_requests_and_shows_block_mined_before_subscribe(
     shop: Shop, visit: Visit
 ) -> None:
     before = """
@@ -115,7 +117,7 @@ def test_the_search_finds_blocks_transactions_and_accounts(
         page.until(lambda title=title: page.heading() == title, title)
 
 
-def test_waiting_transactions_are_in_the_pool(shop: Shop, open_page: Visit) -> None:
+def test_pool_page_lists_pending_transactions(shop: Shop, open_page: Visit) -> None:
     shop.chain.request("evm_setAutomine", False)
     try:
         waiting = shop.add("votive")
@@ -129,7 +131,7 @@ def test_waiting_transactions_are_in_the_pool(shop: Shop, open_page: Visit) -> N
         shop.chain.request("evm_setAutomine", True)
 
 
-def test_a_phone_scrolls_no_page_sideways_and_shows_whole_tables(
+def test_pages_fit_phone_width_without_horizontal_scrolling(
     shop: Shop, open_page: Visit
 ) -> None:
     page = open_page(shop.chain.serve(), "", PHONE)
@@ -145,7 +147,7 @@ def test_a_phone_scrolls_no_page_sideways_and_shows_whole_tables(
 
 
 @pytest.mark.qbft(validators=2)
-def test_validators_and_rounds_are_shown(
+def test_explorer_shows_validators_and_block_signers(
     qbft_network: QbftNetwork, open_page: Visit
 ) -> None:
     qbft_network.wait_for_height(2)
@@ -158,7 +160,7 @@ def test_validators_and_rounds_are_shown(
     assert "Signed by" in page.text("#main")
 
 
-def test_an_account_has_its_transactions_and_a_forgotten_word_stays(
+def test_account_page_lists_transactions_and_not_found_page_persists(
     shop: Shop, open_page: Visit
 ) -> None:
     page = open_page(shop.chain.serve(), f"#address/{shop.stranger}")
@@ -176,7 +178,7 @@ def test_an_account_has_its_transactions_and_a_forgotten_word_stays(
     page.until(lambda: "has no order 7" in page.text("#main"), "the order's absence")
 
 
-def test_every_usual_spelling_of_an_address_or_hash_shows_the_same(
+def test_address_and_hash_lookup_accepts_common_spellings(
     shop: Shop, open_page: Visit
 ) -> None:
     page = open_page(shop.chain.serve())
@@ -222,7 +224,7 @@ def test_a_reverted_block_is_replaced_by_the_new_block_with_its_number(
     assert page.find(f"a[href='#tx/{reverted}']") is None
 
 
-def test_an_account_is_searched_further_back_on_request(
+def test_account_page_loads_older_transactions_on_click(
     shop: Shop, open_page: Visit
 ) -> None:
     shop.chain.request("anvil_mine", hex(210))
@@ -232,7 +234,7 @@ def test_an_account_is_searched_further_back_on_request(
     page.wait_for(f"a[href='#tx/{shop.refused}']")
 
 
-def test_a_slow_link_follows_a_busy_chain_and_a_failing_one_is_called_stale(
+def test_explorer_stays_live_on_slow_link_and_shows_stale_on_failure(
     shop: Shop, visit: Visit
 ) -> None:
     before = """

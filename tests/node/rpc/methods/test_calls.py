@@ -25,25 +25,25 @@ async def ask() -> AsyncIterator[Asker]:
 @pytest.fixture
 def trips(ask: Asker, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Return a list that gains an entry for each dispatch to the worker thread."""
-    blocking, made = ask.node.chain.blocking, list[int]()
+    blocking, made = ask.node.chain.run_blocking, list[int]()
 
     async def counted(work: Callable[[], Any]) -> Any:
         made.append(1)
         return await blocking(work)
 
-    monkeypatch.setattr(ask.node.chain, "blocking", counted)
+    monkeypatch.setattr(ask.node.chain, "run_blocking", counted)
     return made
 
 
 async def outputs(ask: Asker, *calls: list[Any]) -> list[Any]:
     """Send the calls in one batch and return each result or error message."""
     methods = state.StateMethods(ask.node.chain, gas_cap=10**6)
-    dispatcher = Dispatcher(methods.table(), 9, methods.bulk())
+    dispatcher = Dispatcher(methods.method_table(), 9, methods.bulk_handlers())
     batch = [
         {"jsonrpc": "2.0", "id": at, "method": "eth_call", "params": params}
         for at, params in enumerate(calls)
     ]
-    raw = await dispatcher.answer(orjson.dumps(batch))
+    raw = await dispatcher.handle(orjson.dumps(batch))
     answers = orjson.loads(raw or b"")
     assert [answer["id"] for answer in answers] == list(range(len(calls)))
     return [a["result"] if "result" in a else a["error"]["message"] for a in answers]
@@ -53,10 +53,12 @@ def echo(data: str) -> list[Any]:
     return [{"to": ECHO, "data": data}, "latest"]
 
 
-async def test_calls_of_a_batch_go_to_the_thread_together(
+async def test_batched_eth_calls_share_one_worker_thread_dispatch(
     ask: Asker, trips: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(state, "TURN_S", 60.0)  # Make the slice outlast any delay.
+    monkeypatch.setattr(
+        state, "TIME_SLICE_S", 60.0
+    )  # Make the slice outlast any delay.
     failing = [{"to": next(iter(FAILING))}, "latest", FAILING]
     found = await outputs(ask, echo("0x01"), failing, [5], echo("0x02"))
     assert [found[0], found[3]] == ["0x01", "0x02"]
@@ -65,10 +67,10 @@ async def test_calls_of_a_batch_go_to_the_thread_together(
     assert len(trips) == 1
 
 
-async def test_a_long_batch_lets_others_have_the_thread(
+async def test_eth_call_batch_is_limited_by_time_slice_size_and_timeout(
     ask: Asker, trips: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(state, "TURN_S", 0)
+    monkeypatch.setattr(state, "TIME_SLICE_S", 0)
     assert await outputs(ask, *map(echo, ("0x01", "0x02"))) == ["0x01", "0x02"]
     assert len(trips) == 2
     monkeypatch.setattr(state, "MAX_BATCH_BYTES", 0)
@@ -76,20 +78,20 @@ async def test_a_long_batch_lets_others_have_the_thread(
         "0x01",
         "response too large",
     ]
-    monkeypatch.setattr(state, "BATCH_TIME_S", -1)
+    monkeypatch.setattr(state, "BATCH_TIME_LIMIT_S", -1)
     assert await outputs(ask, echo("0x01")) == ["request timed out"]
 
 
-async def test_what_one_call_cannot_read_fails_no_other(
+async def test_state_read_failure_in_one_batched_call_does_not_fail_others(
     ask: Asker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    blocking, is_there = ask.node.chain.blocking, iter((False, False, True))
+    blocking, is_there = ask.node.chain.run_blocking, iter((False, False, True))
 
     async def lacking(work: Callable[[], Any]) -> Any:
         if not next(is_there):
             raise server_error("the other chain does not answer")
         return await blocking(work)
 
-    monkeypatch.setattr(ask.node.chain, "blocking", lacking)
+    monkeypatch.setattr(ask.node.chain, "run_blocking", lacking)
     found = await outputs(ask, echo("0x01"), echo("0x02"))
     assert found == ["the other chain does not answer", "0x02"]

@@ -1,13 +1,13 @@
 """Tests of the methods that report who signed a block."""
 
-from chandlery.node.devchain.chain import VALIDATOR
+from chandlery.node.devchain.chain import VALIDATOR_KEY
 from tests.node.devchain.asking import dev_chain
 
 
-async def test_a_certificate_names_who_signed_it() -> None:
+async def test_get_commit_certificate_lists_the_signers() -> None:
     async with dev_chain() as ask:
         await ask("evm_mine")
-        own = "0x" + VALIDATOR.address.hex()
+        own = "0x" + VALIDATOR_KEY.address.hex()
         certificate = await ask("qbft_getCommitCertificate", "0x1")
         assert certificate["signers"] == [own]
         assert len(certificate["seals"]) == 1

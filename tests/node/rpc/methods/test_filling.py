@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from eth_account import Account
 
-from chandlery.node.chain.hardforks import ForkAt
+from chandlery.node.chain.hardforks import ForkActivation
 from chandlery.node.rpc.methods.chain import FillingMethods
 from tests.node.devchain.asking import GWEI, Asked, Asker, dev_chain
 
@@ -21,7 +21,7 @@ async def ask() -> AsyncIterator[Asker]:
         yield asker
 
 
-async def test_what_a_wallet_left_out_is_filled_in(ask: Asker) -> None:
+async def test_fill_transaction_supplies_missing_fields(ask: Asker) -> None:
     await ask.send(to=TO, value="0x1")
     request = {"from": ask.accounts[0], "to": TO, "value": "0x2"}
     filled = (await ask("eth_fillTransaction", request))["tx"]
@@ -32,7 +32,7 @@ async def test_what_a_wallet_left_out_is_filled_in(ask: Asker) -> None:
     assert int(filled["maxFeePerGas"], 16) > base_fee
 
 
-async def test_the_filled_bytes_are_what_is_signed(ask: Asker) -> None:
+async def test_filled_transaction_hash_matches_its_signing_hash(ask: Asker) -> None:
     from eth_account.typed_transactions import TypedTransaction
 
     request = {"from": ask.accounts[0], "to": TO, "value": "0x2"}
@@ -52,14 +52,14 @@ async def test_the_filled_bytes_are_what_is_signed(ask: Asker) -> None:
         ({"to": TO, "chainId": "0x5"}, "chainId does not match"),
     ],
 )
-async def test_contradictions_are_refused(
+async def test_fill_transaction_rejects_contradictory_fields(
     ask: Asker, fields: dict[str, Any], words: str
 ) -> None:
     with pytest.raises(Asked, match=words):
         await ask("eth_fillTransaction", {"from": ask.accounts[0], **fields})
 
 
-async def test_the_configuration_names_the_chain_and_its_contracts(ask: Asker) -> None:
+async def test_eth_config_lists_chain_id_and_system_contracts(ask: Asker) -> None:
     current = (await ask("eth_config"))["current"]
     genesis = bytes.fromhex((await ask.block("earliest"))["hash"][2:])
     assert current["chainId"] == hex(31_337)
@@ -71,7 +71,7 @@ async def test_the_configuration_names_the_chain_and_its_contracts(ask: Asker) -
         assert await ask("eth_getCode", address, "latest") != "0x"
 
 
-async def test_many_slots_are_read_at_once(ask: Asker) -> None:
+async def test_get_storage_values_reads_many_slots_in_one_request(ask: Asker) -> None:
     await ask("anvil_setStorageAt", TO, "0x5", "0x7")
     other = Account.create().address.lower()
     wanted = {TO: ["0x5", "0x6"], other: ["0x0"]}
@@ -89,7 +89,11 @@ async def configured(height: int) -> dict[str, Any]:
         header = SimpleNamespace(timestamp=1_000 + number)
         return SimpleNamespace(digest=bytes(32), header=header)
 
-    forks = (ForkAt(0, "prague"), ForkAt(10, "osaka"), ForkAt(20, "fork 77"))
+    forks = (
+        ForkActivation(0, "prague"),
+        ForkActivation(10, "osaka"),
+        ForkActivation(20, "fork 77"),
+    )
 
     async def read(work: Callable[[], Any]) -> Any:
         return work()
@@ -105,7 +109,7 @@ async def configured(height: int) -> dict[str, Any]:
     return await FillingMethods(chain, 0).config([])
 
 
-async def test_hard_forks_are_told_before_and_after_their_height() -> None:
+async def test_eth_config_reports_current_next_and_last_hardfork() -> None:
     before, begun, after = [await configured(height) for height in (9, 10, 30)]
     current, coming, last = (before[name] for name in ("current", "next", "last"))
     assert (current["activationTime"], "activationBlock" in current) == (0, False)

@@ -6,7 +6,7 @@ import orjson
 import pytest
 
 from chandlery.node.config import RpcConfig
-from chandlery.node.devchain.node import dev_rpc
+from chandlery.node.devchain.node import dev_rpc_config
 from chandlery.node.rpc import websocket as subscriptions_module
 from chandlery.node.rpc.methods import logs
 from chandlery.node.rpc.websocket import (
@@ -35,7 +35,7 @@ def heard_by(heard: list[bytes], name: str) -> list[Any]:
     return [m["result"] for m in messages if m["subscription"] == name]
 
 
-async def test_a_filter_keeps_to_its_blocks() -> None:
+async def test_log_filter_reports_only_logs_in_its_block_range() -> None:
     async with dev_chain() as ask:
         await ask("anvil_setCode", LOGGER, LOGS_TWICE)
         await ask("anvil_mine", 2)
@@ -91,7 +91,7 @@ async def test_a_filter_keeps_to_its_blocks() -> None:
         ({"fromBlock": TOPIC}, "expected a height or a tag"),
     ],
 )
-async def test_a_range_that_no_new_block_is_in_is_refused(
+async def test_filter_range_that_excludes_all_future_blocks_is_rejected(
     request_: dict[str, str], said: str
 ) -> None:
     async with dev_chain() as ask:
@@ -104,7 +104,7 @@ async def test_a_range_that_no_new_block_is_in_is_refused(
             await subscribe(["logs", request_])
 
 
-async def test_a_null_among_the_topics_of_a_position_stands_for_any() -> None:
+async def test_null_in_topic_filter_matches_any_topic() -> None:
     async with dev_chain() as ask:
         await ask("anvil_setCode", LOGGER, LOGS_TWICE)
         wanted = {
@@ -137,7 +137,7 @@ async def test_a_null_among_the_topics_of_a_position_stands_for_any() -> None:
 @pytest.mark.parametrize(
     "way", [["anvil_reorg", 1], ["anvil_rollback"], ["anvil_reset"], ["evm_revert"]]
 )
-async def test_logs_of_blocks_that_are_taken_away_come_again_as_removed(
+async def test_reverted_blocks_resend_their_logs_marked_removed(
     way: list[Any],
 ) -> None:
     async with dev_chain() as ask:
@@ -159,7 +159,7 @@ async def test_logs_of_blocks_that_are_taken_away_come_again_as_removed(
         )
 
 
-async def test_a_subscription_is_silent_until_its_id_is_told(
+async def test_notifications_are_held_until_subscription_id_is_returned(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with dev_chain() as ask:
@@ -174,15 +174,15 @@ async def test_a_subscription_is_silent_until_its_id_is_told(
                 {"jsonrpc": "2.0", "id": at, "method": method, "params": params}
                 for at, (method, params) in enumerate(requests)
             ]
-            answer = await ask.node.dispatcher.answer(
-                orjson.dumps(body), opening.table()
+            answer = await ask.node.dispatcher.handle(
+                orjson.dumps(body), opening.method_table()
             )
             return opening, [each["result"] for each in orjson.loads(answer or b"")]
 
         heads: tuple[str, list[Any]] = ("eth_subscribe", ["newHeads"])
         opening, (name, _) = await batch(heads, ("evm_mine", []))
         assert heard == []
-        opening.answered()
+        opening.release_notifications()
         assert [head["number"] for head in heard_by(heard, name)] == ["0x1"]
         await ask("evm_mine")
         assert len(heard_by(heard, name)) == 2
@@ -193,7 +193,7 @@ async def test_a_subscription_is_silent_until_its_id_is_told(
         assert len(heard_by(heard, name)) == 5
 
 
-async def test_a_filter_that_nobody_polls_makes_room_for_those_in_use(
+async def test_unpolled_filter_is_evicted_when_filter_memory_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(logs, "MAX_FILTERS_BYTES", BLOCKS * logs.HASH_BYTES)
@@ -207,10 +207,10 @@ async def test_a_filter_that_nobody_polls_makes_room_for_those_in_use(
             await ask("eth_getFilterChanges", forgotten)
 
 
-async def test_a_connection_names_a_bounded_number_of_addresses() -> None:
+async def test_log_subscription_criteria_are_limited_per_connection() -> None:
     async with dev_chain() as ask:
         subscriptions = Subscriptions(ask.node.chain, lambda _: None, 32)
-        subscribe = subscriptions.table()["eth_subscribe"]
+        subscribe = subscriptions.method_table()["eth_subscribe"]
         many = ["0x" + number.to_bytes(20, "big").hex() for number in range(1_000)]
         for _ in range(MAX_CRITERIA // len(many)):
             await subscribe(["logs", {"address": many}])
@@ -219,7 +219,7 @@ async def test_a_connection_names_a_bounded_number_of_addresses() -> None:
         assert await subscribe(["newHeads"])
 
 
-async def test_a_filter_is_forgotten_after_many_blocks_and_a_long_time(
+async def test_filter_expires_only_after_both_block_and_time_limits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(logs, "FILTER_LIFETIME_BLOCKS", 2)
@@ -233,11 +233,13 @@ async def test_a_filter_is_forgotten_after_many_blocks_and_a_long_time(
             await ask("eth_getFilterChanges", name)
 
 
-async def test_a_search_for_logs_is_bounded_in_blocks_results_and_time(
+async def test_get_logs_is_limited_by_block_range_result_count_and_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     everything = {"fromBlock": "0x0"}
-    async with dev_chain(rpc=dev_rpc(max_log_blocks=3, max_log_results=2)) as ask:
+    async with dev_chain(
+        rpc=dev_rpc_config(max_log_blocks=3, max_log_results=2)
+    ) as ask:
         await ask("anvil_setCode", LOGGER, LOGS_TWICE)
         await ask.send(to=LOGGER)
         assert len(await ask("eth_getLogs", everything)) == 2
@@ -247,18 +249,18 @@ async def test_a_search_for_logs_is_bounded_in_blocks_results_and_time(
         await ask("evm_mine")
         with pytest.raises(Asked, match="range is too wide: 4 blocks, at most 3"):
             await ask("eth_getLogs", everything)
-        monkeypatch.setattr(logs, "SCAN_TIME_S", -1.0)
+        monkeypatch.setattr(logs, "SCAN_TIME_LIMIT_S", -1.0)
         with pytest.raises(Asked, match="query timeout exceeded: 0 blocks of 2"):
             await ask("eth_getLogs", {"fromBlock": "0x2"})
 
 
-def test_what_ordinary_clients_bring_is_below_the_limits() -> None:
+def test_default_rpc_limits_allow_requests_of_common_clients() -> None:
     """geth accepts 5 MB and 1,000 requests per body, and viem sends that many. Indexers
     request the logs of 10,000 blocks at a time, and tests those of all blocks.
     """
-    for limits in (RpcConfig(), dev_rpc()):
+    for limits in (RpcConfig(), dev_rpc_config()):
         assert limits.max_body_bytes > 5 * 2**20
         assert limits.max_batch >= 1_000
         assert limits.max_log_blocks > 10_000
         assert limits.max_subscriptions > 100
-    assert dev_rpc().max_log_blocks > 1_000_000
+    assert dev_rpc_config().max_log_blocks > 1_000_000

@@ -28,7 +28,7 @@ async def ask() -> AsyncIterator[Asker]:
         yield asker
 
 
-async def test_the_pending_block_follows_the_newest_with_what_can_run(
+async def test_pending_block_contains_only_executable_transactions(
     ask: Asker,
 ) -> None:
     await ask("evm_mine")
@@ -54,7 +54,7 @@ async def test_the_pending_block_follows_the_newest_with_what_can_run(
     assert (await ask("eth_getTransactionByHash", gap))["blockHash"] is None
 
 
-async def test_the_pending_block_holds_no_more_than_a_block(ask: Asker) -> None:
+async def test_pending_block_respects_block_gas_limit(ask: Asker) -> None:
     await ask("evm_setAutomine", False)
     await ask("evm_setBlockGasLimit", hex(50_000))
     for sender in ask.accounts[:3]:
@@ -62,7 +62,7 @@ async def test_the_pending_block_holds_no_more_than_a_block(ask: Asker) -> None:
     assert len((await ask.block("pending"))["transactions"]) == 2
 
 
-async def test_what_waits_for_a_time_is_estimated_for_the_next_block(
+async def test_gas_estimate_uses_the_timestamp_of_the_next_block(
     ask: Asker,
 ) -> None:
     now = int((await ask.block())["timestamp"], 16)
@@ -78,7 +78,7 @@ async def test_what_waits_for_a_time_is_estimated_for_the_next_block(
     assert (await ask.send(to=TO))["status"] == "0x1"
 
 
-async def test_raw_transactions_are_found_by_their_place(ask: Asker) -> None:
+async def test_raw_transaction_is_found_by_block_and_index(ask: Asker) -> None:
     receipt = await ask.send(**PLAIN)
     raw = await ask("eth_getRawTransactionByHash", receipt["transactionHash"])
     by_number, by_hash = (
@@ -108,7 +108,9 @@ class Listener:
         return [m["result"] for m in messages if m["subscription"] == name]
 
 
-async def test_subscribers_hear_of_hashes_or_of_whole_transactions(ask: Asker) -> None:
+async def test_pending_subscription_delivers_hashes_or_full_transactions(
+    ask: Asker,
+) -> None:
     listen = Listener(ask)
     hashes = await listen("newPendingTransactions")
     whole = await listen("newPendingTransactions", True)
@@ -130,7 +132,7 @@ async def test_subscribers_hear_of_hashes_or_of_whole_transactions(ask: Asker) -
     assert len(listen.heard(whole)) == 1
 
 
-async def test_subscribers_hear_when_catching_up_begins_and_ends(
+async def test_syncing_subscription_reports_start_and_end_of_sync(
     ask: Asker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     listen = Listener(ask)
@@ -144,7 +146,7 @@ async def test_subscribers_hear_when_catching_up_begins_and_ends(
     assert listen.heard(syncing) == [begun, False]
 
 
-async def test_an_unknown_subscription_is_refused_in_the_words_of_geth(
+async def test_unknown_subscription_error_matches_geth(
     ask: Asker,
 ) -> None:
     with pytest.raises(Exception, match='no "x" subscription in eth') as caught:

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.devchain.chain import VALIDATOR
+from chandlery.node.devchain.chain import VALIDATOR_KEY
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
 from chandlery.node.rpc.formats import contract_address, hex_data
@@ -42,7 +42,9 @@ async def traced(ask: Asker, sent: dict[str, Any], **options: bool) -> Any:
     return await ask("debug_traceTransaction", transaction, tracer(**options))
 
 
-async def test_the_prestate_is_what_a_transaction_needs(ask: Asker) -> None:
+async def test_prestate_lists_accounts_and_slots_the_transaction_uses(
+    ask: Asker,
+) -> None:
     before = await ask.balance(ask.accounts[0])
     prestate = await traced(ask, await ask.send(to=KEPT, value="0x3"))
     sender = ask.accounts[0]
@@ -54,9 +56,9 @@ async def test_the_prestate_is_what_a_transaction_needs(ask: Asker) -> None:
     assert prestate[KEPT] == {"balance": "0x0", **coded(RUNS), "storage": storage}
 
 
-async def test_the_difference_names_only_what_changed(ask: Asker) -> None:
+async def test_diff_mode_lists_only_changed_state(ask: Asker) -> None:
     receipt = await ask.send(to=KEPT, value="0x3")
-    coinbase = "0x" + VALIDATOR.address.hex()
+    coinbase = "0x" + VALIDATOR_KEY.address.hex()
     sender = ask.accounts[0]
     found = await traced(ask, receipt, diffMode=True)
     assert set(found["pre"]) == {sender, KEPT}
@@ -71,7 +73,7 @@ async def test_the_difference_names_only_what_changed(ask: Asker) -> None:
     assert now + tip + 3 < int(found["pre"][sender]["balance"], 16)
 
 
-async def test_a_creation_has_no_before(ask: Asker) -> None:
+async def test_created_contract_is_absent_from_pre_state(ask: Asker) -> None:
     receipt = await ask.send(data="0x602a5f5560016000f3")
     at = receipt["contractAddress"]
     found = await traced(ask, receipt, diffMode=True)
@@ -80,7 +82,9 @@ async def test_a_creation_has_no_before(ask: Asker) -> None:
     assert found["post"][at] == made
 
 
-async def test_a_creation_where_ether_lay_before_has_that_before(ask: Asker) -> None:
+async def test_contract_created_at_funded_address_has_balance_in_pre_state(
+    ask: Asker,
+) -> None:
     sender = Address(bytes.fromhex(ask.accounts[0][2:]))
     at = hex_data(contract_address(sender, 0))
     await ask("anvil_setBalance", at, "0x5")
@@ -92,7 +96,7 @@ async def test_a_creation_where_ether_lay_before_has_that_before(ask: Asker) -> 
     assert found["post"][at] == {"balance": "0x7", "nonce": 1, **coded("0x00")}
 
 
-async def test_a_contract_that_destroys_itself_stays_and_gives_its_ether(
+async def test_selfdestruct_diff_moves_balance_and_keeps_code(
     ask: Asker,
 ) -> None:
     destroys = "0x73" + "73" * 20 + "ff"  # SELFDESTRUCT(UNTOUCHED); EIP-6780
@@ -108,7 +112,9 @@ async def test_a_contract_that_destroys_itself_stays_and_gives_its_ether(
     assert found["post"][UNTOUCHED] == {"balance": "0xd"}
 
 
-async def test_what_is_made_and_destroyed_at_once_was_never_there(ask: Asker) -> None:
+async def test_contract_created_and_destroyed_in_one_transaction_is_omitted(
+    ask: Asker,
+) -> None:
     # Creates a contract whose initcode is SELFDESTRUCT(CALLER), with the value.
     await ask("anvil_setCode", KEPT, "0x6133ff5f526002601e34f000")
     receipt = await ask.send(to=KEPT, value="0x1", gas="0x30000")
@@ -117,7 +123,7 @@ async def test_what_is_made_and_destroyed_at_once_was_never_there(ask: Asker) ->
     assert set(await traced(ask, receipt)) == names
     found = await traced(ask, receipt, diffMode=True)
     assert set(found["pre"]) == names
-    assert set(found["post"]) == {*names, "0x" + VALIDATOR.address.hex()}
+    assert set(found["post"]) == {*names, "0x" + VALIDATOR_KEY.address.hex()}
 
 
 @pytest.mark.parametrize(
@@ -128,7 +134,7 @@ async def test_what_is_made_and_destroyed_at_once_was_never_there(ask: Asker) ->
         ("0x", {}),
     ],
 )
-async def test_storage_that_was_touched_and_stays_is_no_difference(
+async def test_diff_mode_omits_accessed_but_unchanged_storage(
     ask: Asker, runs: str, slots: dict[str, str]
 ) -> None:
     await ask("anvil_setCode", KEPT, runs)
@@ -144,14 +150,14 @@ async def test_storage_that_was_touched_and_stays_is_no_difference(
     assert KEPT not in found["post"]
 
 
-async def test_a_slot_that_was_cleared_leaves_nothing_after(ask: Asker) -> None:
+async def test_cleared_slot_is_omitted_from_post_state(ask: Asker) -> None:
     await ask("anvil_setCode", KEPT, "0x5f60015500")
     found = await traced(ask, await ask.send(to=KEPT), diffMode=True)
     assert found["pre"][KEPT]["storage"] == {WORD[1]: WORD[5]}
     assert found["post"][KEPT] == {}
 
 
-async def test_a_slot_whose_write_ran_out_of_gas_is_not_named(ask: Asker) -> None:
+async def test_slot_whose_write_ran_out_of_gas_is_omitted(ask: Asker) -> None:
     await ask("anvil_setCode", KEPT, "0x600160015500")
     call = {"from": ask.accounts[0], "to": KEPT, "gas": hex(21_006 + 2_400)}
     receipt = await ask(
@@ -161,7 +167,9 @@ async def test_a_slot_whose_write_ran_out_of_gas_is_not_named(ask: Asker) -> Non
     assert "storage" not in (await traced(ask, receipt))[KEPT]
 
 
-async def test_precompiles_and_nobodies_are_named_as_empty(ask: Asker) -> None:
+async def test_precompiles_and_empty_accounts_appear_with_include_empty(
+    ask: Asker,
+) -> None:
     # BALANCE(0xabab...), then CALL(precompile 4).
     runs = "0x73" + "ab" * 20 + "31505f5f5f5f5f600461fffff100"
     await ask("anvil_setCode", KEPT, runs)
@@ -174,7 +182,7 @@ async def test_precompiles_and_nobodies_are_named_as_empty(ask: Asker) -> None:
     assert set(found["pre"]) == {ask.accounts[0]}
 
 
-async def test_a_plain_payment_names_who_pays_who_is_paid_and_the_coinbase(
+async def test_transfer_prestate_lists_sender_recipient_and_coinbase(
     ask: Asker,
 ) -> None:
     await ask("anvil_setCoinbase", UNTOUCHED)
@@ -186,7 +194,7 @@ async def test_a_plain_payment_names_who_pays_who_is_paid_and_the_coinbase(
     assert int(found["post"][UNTOUCHED]["balance"], 16) > 9
 
 
-async def test_an_account_is_shown_with_its_delegate_only_when_it_is_called(
+async def test_delegate_appears_in_prestate_only_when_account_is_called(
     ask: Asker,
 ) -> None:
     delegates = "0xef0100" + "73" * 20
@@ -202,16 +210,18 @@ async def test_an_account_is_shown_with_its_delegate_only_when_it_is_called(
     assert set(plain) == {ask.accounts[0], KEPT, DELEGATOR}
 
 
-async def test_options_leave_parts_out(ask: Asker) -> None:
+async def test_tracer_options_control_code_storage_and_empty_accounts(
+    ask: Asker,
+) -> None:
     receipt = await ask.send(to=KEPT)
     found = await traced(ask, receipt, disableCode=True, disableStorage=True)
     assert found[KEPT] == {"balance": "0x0", "codeHash": coded(RUNS)["codeHash"]}
-    coinbase = "0x" + VALIDATOR.address.hex()
+    coinbase = "0x" + VALIDATOR_KEY.address.hex()
     found = await traced(ask, receipt, includeEmpty=True)
     assert found[coinbase] == {"balance": "0x0"}
 
 
-async def test_blocks_and_calls_are_traced_too(ask: Asker) -> None:
+async def test_prestate_tracer_works_for_blocks_and_calls(ask: Asker) -> None:
     await ask("evm_setAutomine", False)
     for sender in ask.accounts[:2]:
         request = {"from": sender, "to": KEPT, "gas": "0x20000"}
@@ -230,7 +240,9 @@ async def test_blocks_and_calls_are_traced_too(ask: Asker) -> None:
 @pytest.mark.parametrize(
     "options", [{"diffMode": 1}, {"diffMode": True, "includeEmpty": True}]
 )
-async def test_wrong_options_are_refused(ask: Asker, options: dict[str, Any]) -> None:
+async def test_invalid_tracer_options_are_rejected(
+    ask: Asker, options: dict[str, Any]
+) -> None:
     with pytest.raises(Asked) as caught:
         await ask("debug_traceCall", {"to": KEPT}, "latest", tracer(**options))
     assert caught.value.code == -32602

@@ -30,7 +30,9 @@ def word(number: int) -> str:
     return f"0x{number:064x}"
 
 
-async def test_a_replayed_transaction_has_rows_output_and_no_place(ask: Asker) -> None:
+async def test_replay_transaction_returns_trace_without_block_position(
+    ask: Asker,
+) -> None:
     receipt = await ask.send(to=STORE, data=word(7))
     digest = receipt["transactionHash"]
     answer = await ask("trace_replayTransaction", digest, TRACE)
@@ -43,7 +45,7 @@ async def test_a_replayed_transaction_has_rows_output_and_no_place(ask: Asker) -
     ]
 
 
-async def test_a_replayed_block_has_one_answer_for_each_transaction(ask: Asker) -> None:
+async def test_replay_block_returns_one_result_per_transaction(ask: Asker) -> None:
     await ask("evm_setAutomine", False)
     for sender, to in zip(ask.accounts, (STORE, REFUSES, RICH), strict=False):
         call = {"from": sender, "to": to, "gas": "0x20000", "value": "0x0"}
@@ -57,7 +59,7 @@ async def test_a_replayed_block_has_one_answer_for_each_transaction(ask: Asker) 
     assert await ask("trace_replayBlockTransactions", "0x0", TRACE) == []
 
 
-async def test_a_difference_tells_what_changed_began_and_ended(ask: Asker) -> None:
+async def test_state_diff_reports_changed_and_added_values(ask: Asker) -> None:
     async def diff(**call: Any) -> dict[str, Any]:
         digest = (await ask.send(**call))["transactionHash"]
         answer = await ask("trace_replayTransaction", digest, ["stateDiff"])
@@ -91,14 +93,14 @@ async def test_a_difference_tells_what_changed_began_and_ended(ask: Asker) -> No
         ("trace_replayBlockTransactions", ["0x0"], "missing"),
     ],
 )
-async def test_what_cannot_be_replayed_is_refused_with_a_reason(
+async def test_invalid_replay_request_is_rejected_with_a_reason(
     ask: Asker, method: str, params: list[Any], words: str
 ) -> None:
     with pytest.raises(Asked, match=words):
         await ask(method, *params)
 
 
-async def test_an_indexer_gets_all_answers_of_its_largest_batches(ask: Asker) -> None:
+async def test_batch_of_250_indexer_requests_succeeds(ask: Asker) -> None:
     """Blockscout sends up to 250 calls per batch, and ethers up to 100."""
     receipt = await ask.send(to=STORE, data=word(7))
     digest, number = receipt["transactionHash"], receipt["blockNumber"]
@@ -131,13 +133,13 @@ async def test_an_indexer_gets_all_answers_of_its_largest_batches(ask: Asker) ->
         {"jsonrpc": "2.0", "id": at, "method": method, "params": params}
         for at, (method, params) in enumerate(chosen)
     ]
-    answers = orjson.loads(await ask.node.dispatcher.answer(orjson.dumps(batch)) or b"")
+    answers = orjson.loads(await ask.node.dispatcher.handle(orjson.dumps(batch)) or b"")
     assert [answer["id"] for answer in answers] == list(range(250))
     assert [answer["error"] for answer in answers if "error" in answer] == []
     assert RpcConfig().max_batch >= 250
 
 
-async def test_waiting_transactions_are_listed(ask: Asker) -> None:
+async def test_besu_and_parity_methods_list_pending_transactions(ask: Asker) -> None:
     await ask("evm_setAutomine", False)
     call = {"from": ask.accounts[0], "to": RICH, "gas": "0x20000", "value": "0x1"}
     digest = await ask("eth_sendTransaction", call)

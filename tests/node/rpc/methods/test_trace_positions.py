@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.execution.executor import HISTORY
+from chandlery.node.execution.executor import HISTORY_CONTRACT
 from tests.node.devchain.asking import Asked, Asker, dev_chain
 from tests.node.execution.assembler import code, initcode
 
@@ -59,12 +59,12 @@ async def test_overrides_apply_to_the_call_but_not_to_earlier_transactions(ask):
     assert await output(ask, COUNTER, txIndex=1, stateOverrides=slots) == 9
 
 
-async def test_the_first_position_follows_the_system_calls(ask):
-    found = await output(ask, "0x" + HISTORY.hex(), f"0x{0:064x}", txIndex=0)
+async def test_tx_index_zero_sees_state_after_system_calls(ask):
+    found = await output(ask, "0x" + HISTORY_CONTRACT.hex(), f"0x{0:064x}", txIndex=0)
     assert found == int((await ask.block("0x0"))["hash"], 16)
 
 
-async def test_a_position_outside_the_block_is_refused(ask):
+async def test_tx_index_outside_the_block_is_rejected(ask):
     await ask("evm_mine")
     assert await ask("debug_traceCall", {"to": COUNTER}, "0x2", {"txIndex": "0x0"})
     for block, index, cause in (
@@ -80,7 +80,7 @@ async def test_a_position_outside_the_block_is_refused(ask):
             await ask("debug_traceCall", {"to": COUNTER}, block, {"txIndex": index})
 
 
-async def test_a_traced_log_has_the_index_of_its_receipt(ask):
+async def test_traced_log_index_matches_the_receipt(ask):
     tracer = {"tracer": "callTracer", "tracerConfig": {"withLog": True}}
     traces = await ask("debug_traceBlockByNumber", "0x1", tracer)
     last = await ask("debug_traceTransaction", traces[3]["txHash"], tracer)

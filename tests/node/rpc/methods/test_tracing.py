@@ -34,7 +34,7 @@ async def test_a_transaction_is_traced_step_by_step(ask: Asker) -> None:
     assert hex(trace["gas"]) == receipt["gasUsed"]
 
 
-async def test_the_call_tracer_shows_who_called_whom(ask: Asker) -> None:
+async def test_call_tracer_reports_nested_calls(ask: Asker) -> None:
     receipt = await ask.send(to=OUTER)
     trace = await ask("debug_traceTransaction", receipt["transactionHash"], CALL_TRACER)
     assert (trace["type"], trace["to"]) == ("CALL", OUTER)
@@ -44,7 +44,9 @@ async def test_the_call_tracer_shows_who_called_whom(ask: Asker) -> None:
     assert "calls" not in trace
 
 
-async def test_rows_of_calls_say_where_each_stands(ask: Asker) -> None:
+async def test_flat_call_tracer_reports_position_and_error_of_each_call(
+    ask: Asker,
+) -> None:
     # This code calls INNER, the identity precompile, a reverting contract and invalid
     # code. It then creates an empty contract and self-destructs.
     outer = "0x" + "".join(
@@ -123,7 +125,7 @@ ENDLESS = {
 
 @pytest.mark.parametrize("name", ENDLESS)
 @pytest.mark.slow
-async def test_a_trace_that_would_fill_the_machine_is_refused(
+async def test_trace_exceeding_size_or_time_limit_is_rejected(
     ask: Asker, name: str
 ) -> None:
     code, options = ENDLESS[name]
@@ -133,7 +135,7 @@ async def test_a_trace_that_would_fill_the_machine_is_refused(
         await ask("debug_traceCall", {"to": INNER}, "latest", options)
 
 
-async def test_a_limit_of_steps_keeps_a_trace_small(ask: Asker) -> None:
+async def test_limit_option_caps_the_number_of_trace_steps(ask: Asker) -> None:
     code = "0x" + ENDLESS["a deep stack"][0]
     options = {"limit": 1_003, "stateOverrides": {INNER: {"code": code}}}
     call = {"to": INNER, "gas": "0x100000"}
@@ -156,7 +158,7 @@ async def test_a_limit_of_steps_keeps_a_trace_small(ask: Asker) -> None:
         ("debug_traceCall", [{}, "latest", {"stateOverrides": []}], "an object"),
     ],
 )
-async def test_what_cannot_be_traced_is_refused_with_a_reason(
+async def test_invalid_trace_request_is_rejected_with_a_reason(
     ask: Asker, method: str, params: list[Any], words: str
 ) -> None:
     with pytest.raises(Asked, match=words) as caught:

@@ -9,7 +9,7 @@ import pytest
 
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Header
-from chandlery.node.execution.executor import BEACON_ROOTS, HISTORY
+from chandlery.node.execution.executor import BEACON_ROOTS_CONTRACT, HISTORY_CONTRACT
 from tests.node.devchain.asking import Asked, Asker, dev_chain
 
 COUNTER, ASKS = "0x" + "71" * 20, "0x" + "72" * 20
@@ -67,7 +67,7 @@ async def hash_of(ask: Asker, tag: str) -> str:
     return found
 
 
-async def test_a_simulated_block_has_the_roots_of_the_one_that_is_made_of_it(
+async def test_simulated_block_has_the_same_roots_as_the_mined_block(
     ask: Asker,
 ) -> None:
     await ask("evm_setAutomine", False)
@@ -99,7 +99,7 @@ async def test_a_simulated_block_has_the_roots_of_the_one_that_is_made_of_it(
         assert simulated[name] == made[name], name
 
 
-async def test_a_block_without_calls_changes_only_what_the_system_keeps(
+async def test_empty_simulated_block_has_state_root_of_empty_mined_block(
     ask: Asker,
 ) -> None:
     await ask("evm_setAutomine", False)
@@ -113,12 +113,14 @@ async def test_a_block_without_calls_changes_only_what_the_system_keeps(
     assert simulated["stateRoot"] != (await ask.block(parent))["stateRoot"]
 
 
-async def test_overrides_are_in_the_root_and_gone_accounts_are_not(ask: Asker) -> None:
+async def test_state_root_includes_overrides_and_excludes_emptied_accounts(
+    ask: Asker,
+) -> None:
     gives = {OTHER: {"balance": "0x5", "nonce": "0x1", "stateDiff": {"0x1": word(2)}}}
     takes = {OTHER: {"balance": "0x0", "nonce": "0x0", "state": {}}}
     # Disable the history contract, whose stored parent hashes would make the roots
     # differ.
-    forgets = {"0x" + HISTORY.hex(): {"code": "0x"}}
+    forgets = {"0x" + HISTORY_CONTRACT.hex(): {"code": "0x"}}
     kept = await simulate(
         ask, {"stateOverrides": {**gives, **forgets}}, {"stateOverrides": takes}
     )
@@ -127,11 +129,11 @@ async def test_overrides_are_in_the_root_and_gone_accounts_are_not(ask: Asker) -
     assert kept[1]["stateRoot"] == plain[1]["stateRoot"]
 
 
-async def test_blockhash_and_history_know_real_and_simulated_ancestors(
+async def test_blockhash_returns_real_and_simulated_ancestors(
     ask: Asker,
 ) -> None:
     head = await ask.height()
-    history = "0x" + HISTORY.hex()
+    history = "0x" + HISTORY_CONTRACT.hex()
     asked = [head - 1, head, head + 1, head + 2, head + 3]
     by_opcode = [{"to": ASKS, "input": word(number)} for number in asked]
     by_contract = [{"to": history, "input": word(number)} for number in asked[1:4]]
@@ -143,7 +145,7 @@ async def test_blockhash_and_history_know_real_and_simulated_ancestors(
     assert [b["parentHash"] for b in blocks] == known[1:4]
 
 
-async def test_a_simulation_on_an_old_block_does_not_see_what_came_after(
+async def test_simulation_on_old_block_does_not_see_later_blocks(
     ask: Asker,
 ) -> None:
     base = await ask.height()
@@ -156,18 +158,20 @@ async def test_a_simulation_on_an_old_block_does_not_see_what_came_after(
     assert first["hash"] != await hash_of(ask, hex(base + 1))
 
 
-async def test_the_beacon_root_is_what_the_request_says(ask: Asker) -> None:
+async def test_beacon_root_override_is_visible_in_header_and_contract(
+    ask: Asker,
+) -> None:
     root = "0x" + "be" * 32
     head = await ask.block()
     moment = int(head["timestamp"], 16) + 5
-    call = {"to": "0x" + BEACON_ROOTS.hex(), "input": word(moment)}
+    call = {"to": "0x" + BEACON_ROOTS_CONTRACT.hex(), "input": word(moment)}
     given = {"beaconRoot": root, "time": hex(moment)}
     [block] = await simulate(ask, {"blockOverrides": given, "calls": [call]})
     assert block["parentBeaconBlockRoot"] == root
     assert block["calls"][0]["returnData"] == root
 
 
-async def test_hashes_are_those_of_the_headers_shown(ask: Asker) -> None:
+async def test_simulated_block_hash_matches_its_header(ask: Asker) -> None:
     blocks = await simulate(ask, {"calls": [{"to": COUNTER}]}, {})
     for block in blocks:
         assert block["hash"] == "0x" + header_of(block).digest.hex()
@@ -175,7 +179,7 @@ async def test_hashes_are_those_of_the_headers_shown(ask: Asker) -> None:
 
 def header_of(block: dict[str, Any]) -> Header:
     """Reconstruct the header from a JSON-RPC block."""
-    fields: list[rlp.Item] = [
+    fields: list[rlp.RlpItem] = [
         rlp.from_int(int(block[name], 16))
         if name in QUANTITIES
         else bytes.fromhex(block[name][2:])
@@ -192,7 +196,7 @@ def header_of(block: dict[str, Any]) -> Header:
         ({OTHER: {"state": {}, "stateDiff": {}}}, "both 'state' and 'stateDiff'"),
     ],
 )
-async def test_overrides_that_cannot_be_are_refused_in_calls_too(
+async def test_invalid_state_overrides_are_rejected_in_simulate_and_call(
     ask: Asker, accounts: dict[str, Any], words: str
 ) -> None:
     with pytest.raises(Asked, match=words):

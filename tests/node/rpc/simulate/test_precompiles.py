@@ -47,7 +47,7 @@ async def outputs(ask: Asker, *blocks: Any) -> list[Any]:
     return [[call["returnData"] for call in each["calls"]] for each in answer]
 
 
-async def test_a_moved_precompile_runs_where_it_is_for_the_gas_of_a_call(
+async def test_moved_precompile_runs_only_at_its_new_address(
     ask: Asker,
 ) -> None:
     request = block({ECRECOVER: move(PLACE)}, PLACE, ECRECOVER, data=SIGNED)
@@ -56,7 +56,7 @@ async def test_a_moved_precompile_runs_where_it_is_for_the_gas_of_a_call(
     assert found == [(SIGNER, "0x644c"), ("0x", "0x6266")]
 
 
-async def test_overrides_of_precompiles_end_with_their_block(ask: Asker) -> None:
+async def test_precompile_overrides_last_for_one_block(ask: Asker) -> None:
     accounts = {
         IDENTITY: move(PLACE, code=FORTY_TWO),
         CONTRACT: {"code": FORTY_TWO},
@@ -68,7 +68,9 @@ async def test_overrides_of_precompiles_end_with_their_block(ask: Asker) -> None
     ) == [[word, "0x1234", word], *[["0x1234", "0x", word]] * 2]
 
 
-async def test_a_precompile_moves_anew_in_each_block(ask: Asker) -> None:
+async def test_precompile_can_be_moved_to_a_new_address_in_each_block(
+    ask: Asker,
+) -> None:
     targets = PLACE, ANOTHER, SHA256
     assert await outputs(
         ask,
@@ -81,7 +83,7 @@ async def test_a_precompile_moves_anew_in_each_block(ask: Asker) -> None:
     ("change", "expected"),
     [({"balance": "0x1"}, HASH), ({"code": FORTY_TWO}, f"0x{42:064x}")],
 )
-async def test_code_replaces_a_precompile_and_a_balance_does_not(
+async def test_code_override_replaces_precompile_but_balance_override_does_not(
     ask: Asker, change: dict[str, str], expected: str
 ) -> None:
     accounts = {SHA256: change}
@@ -99,7 +101,7 @@ async def test_code_replaces_a_precompile_and_a_balance_does_not(
         ({SHA256: {"code": FORTY_TWO}}, SHA256, SHA256, [f"0x{42:064x}"] * 2),
     ],
 )
-async def test_behind_a_delegation_there_is_code_and_no_precompile(
+async def test_delegation_runs_target_code_but_never_a_precompile(
     ask: Asker, accounts: Any, target: str, delegate: str, expected: list[str]
 ) -> None:
     await ask("anvil_setCode", CONTRACT, FORTY_TWO)
@@ -107,7 +109,9 @@ async def test_behind_a_delegation_there_is_code_and_no_precompile(
     assert await outputs(ask, block(changes, target, DELEGATING)) == [expected]
 
 
-async def test_every_method_with_state_overrides_moves(ask: Asker) -> None:
+async def test_all_methods_with_state_overrides_support_moving_precompiles(
+    ask: Asker,
+) -> None:
     call, accounts = {"to": PLACE, "input": "0x1234"}, {SHA256: move(PLACE)}
     assert await ask("eth_call", call, "latest", accounts) == HASH
     estimate = await ask("eth_estimateGas", call, "latest", accounts)
@@ -127,7 +131,7 @@ async def test_every_method_with_state_overrides_moves(ask: Asker) -> None:
         ({SHA256: move(IDENTITY), IDENTITY: move(PLACE)}, -32000, "already overridden"),
     ],
 )
-async def test_what_cannot_move_is_refused_with_the_reason(
+async def test_invalid_precompile_move_is_rejected_with_a_reason(
     ask: Asker, accounts: Any, code: int, words: str
 ) -> None:
     for method, request in (

@@ -40,7 +40,9 @@ def count_of(call: dict[str, Any]) -> int:
     return int(call["returnData"], 16)
 
 
-async def test_each_call_sees_what_came_before_and_nothing_stays(ask: Asker) -> None:
+async def test_simulated_calls_see_earlier_calls_and_leave_state_unchanged(
+    ask: Asker,
+) -> None:
     one = {"to": COUNTER}
     blocks = await simulate(ask, calls(one, one), calls(one))
     counts = [count_of(call) for block in blocks for call in block["calls"]]
@@ -49,7 +51,7 @@ async def test_each_call_sees_what_came_before_and_nothing_stays(ask: Asker) -> 
     assert await ask.number("eth_getStorageAt", COUNTER, "0x0", "latest") == 0
 
 
-async def test_gas_logs_and_status_are_those_of_the_real_thing(ask: Asker) -> None:
+async def test_simulated_gas_logs_and_status_match_real_receipts(ask: Asker) -> None:
     sender = ask.accounts[0]
     create = {"from": sender, "input": "0x600160005500", "gas": "0x30000"}
     requests = [
@@ -68,7 +70,9 @@ async def test_gas_logs_and_status_are_those_of_the_real_thing(ask: Asker) -> No
     assert [e["logIndex"] for c in block["calls"] for e in c["logs"]] == ["0x0", "0x1"]
 
 
-async def test_what_reverts_is_undone_and_the_rest_goes_on(ask: Asker) -> None:
+async def test_reverted_call_is_rolled_back_and_later_calls_still_run(
+    ask: Asker,
+) -> None:
     accounts = {OTHER: {"code": REVERTS}, POOR: {"balance": hex(ETHER)}}
     failing = {"from": POOR, "to": OTHER, "value": "0x1"}
     [block] = await simulate(
@@ -81,7 +85,7 @@ async def test_what_reverts_is_undone_and_the_rest_goes_on(ask: Asker) -> None:
     assert count_of(fine) == 1
 
 
-async def test_overrides_of_a_later_block_lie_over_what_calls_did(ask: Asker) -> None:
+async def test_later_block_overrides_apply_on_top_of_earlier_calls(ask: Asker) -> None:
     one = {"to": COUNTER}
     word = "0x" + "0" * 64
     first = {COUNTER: {"stateDiff": {word: "0x" + f"{40:064x}"}}}
@@ -92,7 +96,7 @@ async def test_overrides_of_a_later_block_lie_over_what_calls_did(ask: Asker) ->
     assert [count_of(block["calls"][0]) for block in blocks] == [41, 1]
 
 
-async def test_blocks_have_the_numbers_times_and_fees_asked_for(ask: Asker) -> None:
+async def test_block_overrides_set_number_timestamp_and_fees(ask: Asker) -> None:
     head = await ask.block()
     number = int(head["number"], 16)
     given = {
@@ -116,7 +120,7 @@ async def test_blocks_have_the_numbers_times_and_fees_asked_for(ask: Asker) -> N
     assert [b - a for a, b in itertools.pairwise(times)] == [12] * 4
 
 
-async def test_transfers_are_logged_in_their_order(ask: Asker) -> None:
+async def test_trace_transfers_logs_ether_transfers_in_order(ask: Asker) -> None:
     sender = ask.accounts[0]
     accounts = {OTHER: {"code": CREATES_AND_DESTROYS}}
     request = {"from": sender, "to": OTHER, "value": "0x9"}
@@ -135,13 +139,13 @@ async def test_transfers_are_logged_in_their_order(ask: Asker) -> None:
     assert silent["calls"][0]["logs"] == []
 
 
-async def test_calls_without_value_log_only_what_contracts_log(ask: Asker) -> None:
+async def test_trace_transfers_adds_no_log_for_call_without_value(ask: Asker) -> None:
     [block] = await simulate(ask, calls({"to": COUNTER}), traceTransfers=True)
     [entry] = block["calls"][0]["logs"]
     assert (entry["address"], entry["topics"]) == (COUNTER, [])
 
 
-async def test_an_account_that_destroyed_itself_is_gone(ask: Asker) -> None:
+async def test_selfdestructed_account_is_gone_for_later_calls(ask: Asker) -> None:
     made = hex_data(contract_address(Address(bytes.fromhex(OTHER[2:])), 1))
     accounts = {
         OTHER: {"code": CREATES_AND_DESTROYS, "nonce": "0x1"},
@@ -156,7 +160,7 @@ async def test_an_account_that_destroyed_itself_is_gone(ask: Asker) -> None:
     assert count_of(block["calls"][2]) == 0
 
 
-async def test_fees_are_paid_where_a_price_is_named(ask: Asker) -> None:
+async def test_simulated_call_pays_fees_when_gas_price_is_given(ask: Asker) -> None:
     rich = {POOR: {"balance": hex(ETHER)}}
     # This code lets a later call read BALANCE(POOR).
     shows_balance = {OTHER: {"code": "0x73" + "c0" * 20 + "315f5260205ff3"}}
@@ -169,7 +173,9 @@ async def test_fees_are_paid_where_a_price_is_named(ask: Asker) -> None:
     assert count_of(block["calls"][1]) == ETHER - 21_000 * 100
 
 
-async def test_whole_transactions_are_shown_on_demand(ask: Asker) -> None:
+async def test_return_full_transactions_gives_objects_instead_of_hashes(
+    ask: Asker,
+) -> None:
     call = {"from": ask.accounts[0], "to": OTHER, "value": "0x5"}
     [block] = await simulate(ask, calls(call), returnFullTransactions=True)
     [whole] = block["transactions"]
@@ -190,7 +196,7 @@ async def test_whole_transactions_are_shown_on_demand(ask: Asker) -> None:
         ({"from": COUNTER, "to": POOR, "gas": "0x5208"}, -38012),
     ],
 )
-async def test_with_validation_a_call_that_no_block_could_hold_is_refused(
+async def test_validation_mode_rejects_invalid_transactions(
     ask: Asker, call: dict[str, Any], code: int
 ) -> None:
     await ask.send(to=OTHER)
@@ -201,7 +207,7 @@ async def test_with_validation_a_call_that_no_block_could_hold_is_refused(
     assert caught.value.code == code, caught.value
 
 
-async def test_a_nonce_that_cannot_grow_is_refused(ask: Asker) -> None:
+async def test_validation_mode_rejects_sender_with_maximum_nonce(ask: Asker) -> None:
     accounts = {POOR: {"nonce": "0xffffffffffffffff"}}
     request = calls({"from": POOR, "to": OTHER}, stateOverrides=accounts)
     with pytest.raises(Asked, match="nonce has max value") as caught:
@@ -236,7 +242,7 @@ async def test_a_nonce_that_cannot_grow_is_refused(ask: Asker) -> None:
         ),
     ],
 )
-async def test_requests_that_make_no_sense_are_refused(
+async def test_malformed_simulate_request_is_rejected(
     ask: Asker, request_: dict[str, Any], code: int, words: str
 ) -> None:
     with pytest.raises(Asked, match=words) as caught:
@@ -244,7 +250,7 @@ async def test_requests_that_make_no_sense_are_refused(
     assert caught.value.code == code
 
 
-async def test_all_calls_together_have_the_gas_of_one_call(ask: Asker) -> None:
+async def test_simulated_calls_share_one_gas_cap(ask: Asker) -> None:
     burns_all = {OTHER: {"code": "0x600163ffffffff52"}}
     call = {"to": OTHER}
     two = calls(call, stateOverrides=burns_all), calls(call)
