@@ -22,7 +22,7 @@ from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayou
 from chandlery.central_baseline.errors import CentralError, RefusedError, StartError
 from chandlery.central_baseline.supervisor import DeploymentPlan, Supervisor
 from chandlery.common.documents import parse_json, write_json
-from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_MODULE_COMMAND
 from chandlery.common.processes.children import ProcessManager
 from chandlery.common.processes.control import call_control
 from chandlery.common.processes.descriptor import publish_target

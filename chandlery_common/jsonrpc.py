@@ -26,8 +26,8 @@ from chandlery.common.endpoints import (
     open_url,
     parse_endpoint_url,
 )
+from chandlery.common.redaction import redact_url
 from chandlery.common.rpc_limits import parse_retry_after_s
-from chandlery.common.showing import redact_url
 
 REQUEST_TIMEOUT_S = 10.0
 MAX_RESPONSE_BYTES = 16 * 1024 * 1024

@@ -15,8 +15,8 @@ from chandlery.common.documents import UnreadableInputError, read_toml
 from chandlery.common.endpoints import ENDPOINT_ENV_VAR, local_url, parse_endpoint_url
 from chandlery.common.jsonrpc import call
 from chandlery.common.ports import LOOPBACK
+from chandlery.common.redaction import redact_url
 from chandlery.common.settings import FieldReader
-from chandlery.common.showing import redact_url
 
 DEFAULT_PORT = 8545
 DEFAULT_URL = local_url(LOOPBACK, DEFAULT_PORT)

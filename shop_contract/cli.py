@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from chandlery.common.documents import UnreadableInputError, read_json
 from chandlery.common.endpoints import ENDPOINT_ENV_VAR
 from chandlery.common.node_urls import NODE_HELP, check_genesis, rpc_url
-from chandlery.common.showing import redact_url
+from chandlery.common.redaction import redact_url
 from chandlery.shop_contract import demo, page
 from chandlery.shop_contract.jsonrpc import EXIT_USAGE, ShopError
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from chandlery.common.documents import read_json
-from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_MODULE_COMMAND
 from chandlery.shop_contract.jsonrpc import ShopError
 
 if TYPE_CHECKING:

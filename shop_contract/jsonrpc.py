@@ -9,6 +9,7 @@ from typing import Any
 from chandlery.common.documents import UnreadableInputError
 from chandlery.common.endpoints import parse_endpoint_url
 from chandlery.common.jsonrpc import NoResponseError, RpcResponseError, call
+from chandlery.common.redaction import redact_url
 from chandlery.common.rpc_limits import (
     HTTP_TOO_MANY_REQUESTS,
     TRANSIENT_LIMITS,
@@ -16,7 +17,6 @@ from chandlery.common.rpc_limits import (
     CallRateLimiter,
     classify_limit_error,
 )
-from chandlery.common.showing import redact_url
 
 _HEX_QUANTITY_PATTERN = re.compile(r"0x[0-9a-fA-F]{1,64}")
 

@@ -21,7 +21,7 @@ from chandlery.common.documents import UnreadableInputError
 from chandlery.common.endpoints import build_json_request, open_url, parse_endpoint_url
 from chandlery.common.node_urls import NODE_HELP
 from chandlery.common.pages import InlinedPage
-from chandlery.common.showing import redact_url
+from chandlery.common.redaction import redact_url
 from chandlery.shop_contract.jsonrpc import (
     EXIT_USAGE,
     JsonRpcClient,

@@ -12,7 +12,7 @@ from eth_utils.address import to_canonical_address
 
 from chandlery.common.documents import parse_json
 from chandlery.common.endpoints import build_json_request, open_url, parse_endpoint_url
-from chandlery.common.showing import redact_url
+from chandlery.common.redaction import redact_url
 from chandlery.shop_contract.artifact import STATUS_BY_INDEX, decode_event, event_topic
 from chandlery.shop_contract.jsonrpc import (
     EXIT_USAGE,

@@ -52,7 +52,7 @@ SHARING = (
     (
         "tests/shop_contract/storefront/",
         "tests/node/rpc/explorer/",
-        "tests/bench/report/test_drawings.py",
+        "tests/bench/report/test_chart_rendering.py",
     ),
     (
         CENTRAL + "test_replicated.py",

@@ -131,11 +131,14 @@ CONTRACT_TOOLS = {
         "node.execution",
     )
 }
+HTTP_CLIENT = "chandlery_common/http_connection.py"  # It parses only responses.
 KNOW_THE_SHOP = (
     *("bench/shop/", "bench/workload/shop.py", "bench/teaching/"),
-    *("bench/commands/sustained.py", "bench/running/browser.py"),
+    *("bench/commands/sustained/", "bench/running/browser.py"),
     # These start the shop, or imitate it.
     *("bench/targets/launch.py", "bench/targets/synthetic_target.py"),
+    # These deploy the shop on a user's chain, and take its escrow back.
+    *("bench/targets/remote.py", "bench/targets/funds.py"),
 )
 SHOP_FACTORY_IMPORT = "bench/load/factory.py", "bench.shop.factory"
 SHOP_WORDS = re.compile(
@@ -275,7 +278,8 @@ def simulation_never_touches_a_socket_library(source: Source) -> Iterator[str]:
 
 def both_backends_serve_http_with_aiohttp_alone(source: Source) -> Iterator[str]:
     """A bypass on either side would make the benchmark compare HTTP servers."""
-    if source.package != "bench" and "httptools" in source.imports:
+    is_client = source.package == "bench" or source.name == HTTP_CLIENT
+    if not is_client and "httptools" in source.imports:
         yield "it parses HTTP itself; serve every request from an aiohttp handler"
 
 

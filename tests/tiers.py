@@ -20,18 +20,19 @@ SYSTEM = (
     *_below("tests/bench", "faults/ live/ story/test_page.py story/test_story.py"),
     *_below("tests/bench", "story/test_recording.py cluster/test_machines.py"),
     *_below("tests/bench", "clients/test_conformance.py load/test_workers.py"),
-    *_below("tests/bench", "report/test_drawings.py test_campaign.py test_trial.py"),
-    *_below("tests/bench", "test_known_truth.py test_spof.py test_sustained.py"),
+    *_below("tests/bench", "report/test_chart_rendering.py test_campaign.py"),
+    *_below("tests/bench", "test_synthetic_target.py test_spof.py"),
+    *_below("tests/bench", "test_sustained.py test_trial.py"),
     *_below("tests/central_baseline", "cli/test_main.py cli/test_maintenance.py"),
     *_below("tests/central_baseline", "manifests/ servers/test_haproxy.py"),
     *_below("tests/central_baseline", "test_cache_saves.py test_cdn.py"),
-    *_below("tests/central_baseline", "test_existing.py test_horizontal.py"),
+    *_below("tests/central_baseline", "test_existing_database.py test_horizontal.py"),
     *_below("tests/central_baseline", "test_last_candles.py test_replicated.py"),
     *_below(
         "tests/central_baseline", "test_copying.py test_database.py test_single.py"
     ),
     *_below("tests/node", "hostile/ network/ rpc/explorer/ testing/test_plugin.py"),
-    *_below("tests/node", "compiled/test_loading.py compiled/test_same.py"),
+    *_below("tests/node", "compiled/test_loading.py compiled/test_equivalence.py"),
     *_below("tests/node", "networks/test_manifests.py networks/test_repair.py"),
     *_below("tests/shop_contract", "storefront/ test_demo.py"),
 )

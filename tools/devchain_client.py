@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 import orjson
 import psutil
 
-from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_MODULE_COMMAND
 from tools.sample_orders import CHAIN_ID
 
 READ_BYTES = 1 << 16

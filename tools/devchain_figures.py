@@ -24,7 +24,7 @@ from pathlib import Path
 import psutil
 
 from chandlery.bench.analysis.statistics import rank_quantile_ms
-from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_MODULE_COMMAND
 from chandlery.node.devchain.node import DevNode, DevSettings
 from tools.devchain_client import (
     TIMEOUT_S,

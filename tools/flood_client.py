@@ -57,7 +57,7 @@ class ConnectionStats:
 class NullVerifier:
     """A verifier that skips signature recovery, to save the flooder's CPU time."""
 
-    def recover_senders(self, _: Hash32, __: bytes) -> Address:
+    def recover_signer(self, _: Hash32, __: bytes) -> Address:
         """Return the zero address for any signature."""
         return ZERO_ADDRESS
 

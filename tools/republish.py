@@ -17,8 +17,8 @@ from chandlery.bench.analysis.failover import group_fault_experiments
 from chandlery.bench.analysis.metrics import METRICS_BY_NAME, metric_values
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, TargetResult
-from chandlery.bench.report.answer import plain_description
 from chandlery.bench.report.audit import count_cell
+from chandlery.bench.report.caveats import all_caveats
 from chandlery.bench.report.charts import SCALING_SVG
 from chandlery.bench.report.headline import (
     FAULT_NAMES,
@@ -27,7 +27,6 @@ from chandlery.bench.report.headline import (
     offered_per_s,
     outage_cell,
 )
-from chandlery.bench.report.limits import all_caveats
 from chandlery.bench.report.method import rerun_of
 from chandlery.bench.report.page import (
     headline_charts,
@@ -37,6 +36,7 @@ from chandlery.bench.report.page import (
     release_label,
 )
 from chandlery.bench.report.sections import TRUST_NOTE
+from chandlery.bench.report.summary import plain_description
 from chandlery.bench.report.throughput import allowance_sentence, throughput_cell
 from chandlery.bench.report.trust import trust_table
 from chandlery.bench.results.document import (

@@ -40,7 +40,7 @@ from chandlery.bench.analysis.statistics import (
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.results.descriptor import SITE_ROLE, Descriptor
 from chandlery.bench.results.folder import BY_COMMAND
-from chandlery.bench.workload.declared import BFT
+from chandlery.bench.workload.chain_settings import BFT
 from chandlery.bench.workload.scenario import load_levels
 
 CLEAR_RATIO_MIN = 2.0

@@ -41,7 +41,7 @@ from chandlery.bench.clients.wallets import (
 )
 from chandlery.bench.clients.watcher import BlockWatcher, FinalTransaction
 from chandlery.bench.results.samples import Outcome
-from chandlery.bench.workload.declared import Limits
+from chandlery.bench.workload.chain_settings import Limits
 from chandlery.common.documents import read_json
 
 GATEWAY_FILE = "gateway.json"

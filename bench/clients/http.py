@@ -30,8 +30,8 @@ from chandlery.common.http_connection import (
     ConnectionLost,
     Response,
 )
+from chandlery.common.redaction import redact_url, redact_urls_in_text
 from chandlery.common.rpc_limits import parse_retry_after_s
-from chandlery.common.showing import redact_url, redact_urls_in_text
 
 CONNECTIONS_MAX = 512
 LIFO_AFTER_S = 0.5

@@ -5,7 +5,7 @@ client ran into, and how often the measured load hit them.
 import asyncio
 from typing import Any
 
-from chandlery.bench.workload.declared import Limits
+from chandlery.bench.workload.chain_settings import Limits
 from chandlery.common.rpc_limits import CallRateLimiter
 
 MESSAGE_LENGTH_MAX = 100

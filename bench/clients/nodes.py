@@ -21,8 +21,9 @@ from chandlery.bench.clients.failover import Endpoints
 from chandlery.bench.clients.http import HttpClient, JsonResponse, RequestFailed
 from chandlery.bench.clients.limits import LimitHitCounter, NodeLimits
 from chandlery.bench.errors import BenchError
-from chandlery.bench.workload.declared import NO_LIMITS, Limits
+from chandlery.bench.workload.chain_settings import NO_LIMITS, Limits
 from chandlery.bench.workload.scenario import CLIENTS
+from chandlery.common.redaction import redact_urls_in_text
 from chandlery.common.rpc_limits import (
     BATCH_LIMIT,
     HTTP_CONTENT_TOO_LARGE,
@@ -33,7 +34,6 @@ from chandlery.common.rpc_limits import (
     Backoff,
     classify_limit_error,
 )
-from chandlery.common.showing import redact_urls_in_text
 
 SEND_METHOD = "eth_sendRawTransaction"
 BATCH_CALLS_MAX = 40

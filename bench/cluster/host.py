@@ -35,7 +35,7 @@ from chandlery.bench.targets.launch import (
     short_temp_folder,
 )
 from chandlery.common.documents import parse_json, write_file, write_json
-from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_MODULE_COMMAND
 from chandlery.common.ports import describe_bind_error
 from chandlery.common.processes.children import ControlError
 from chandlery.common.processes.control import control_socket_path, request_once

@@ -66,7 +66,7 @@ from chandlery.bench.targets.spec import TargetSpec, components_of
 from chandlery.common.documents import read_json, write_file
 from chandlery.common.processes.children import ControlError, SupervisionError
 from chandlery.common.processes.control import CONTROL_SOCKET_FILE, ControlServer
-from chandlery.common.showing import REDACTED
+from chandlery.common.redaction import REDACTED
 
 CALL_TIMEOUT_S = START_TIMEOUT_S + 60.0
 CHAIN_ID_REQUEST = {"jsonrpc": "2.0", "id": 1, "method": "eth_chainId", "params": []}

@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 
 import psutil
 
-from chandlery.bench.cluster import placing
+from chandlery.bench.cluster import placement
 from chandlery.bench.cluster.host import HostAgent, RouteCheck, check_routes
 from chandlery.bench.errors import BenchError, suggest_closest_name
 from chandlery.bench.load.actors import ActorGroup, connect_scheduler
@@ -38,7 +38,7 @@ from chandlery.bench.workload.fault_kinds import (
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.settings import ScenarioErrors
 from chandlery.common.processes.placement import Placement
-from chandlery.common.showing import format_redacted_error
+from chandlery.common.redaction import format_redacted_error
 
 CHECK_TIMEOUT_S = 120.0
 CLOCK_OFFSET_MS_MAX = 1000.0
@@ -232,14 +232,14 @@ def _plan_placement(
             )
     local = (one.address for own in psutil.net_if_addrs().values() for one in own)
     local_host = next((names[address] for address in local if address in names), None)
-    plan.generators = placing.generator_hosts([*plan.hosts], hints, local_host)
-    servers = placing.server_hosts([*plan.hosts], plan.generators)
+    plan.generators = placement.generator_hosts([*plan.hosts], hints, local_host)
+    servers = placement.server_hosts([*plan.hosts], plan.generators)
     plan.placements = {
-        spec.name: placing.place_components(components_of(spec), servers, hints)
+        spec.name: placement.place_components(components_of(spec), servers, hints)
         for spec in specs
         if not spec.is_remote
     }
-    plan.why = placing.explain_placement(plan.placements, plan.generators, hints)
+    plan.why = placement.explain_placement(plan.placements, plan.generators, hints)
 
 
 def _warnings(plan: ClusterPlan, scenario: Scenario, is_encrypted: bool) -> list[str]:

@@ -19,7 +19,7 @@ from typing import Any
 from chandlery.bench.capacity.allowance import machine_cores, plan_allowance
 from chandlery.bench.cli import DEFAULT_SCENARIO
 from chandlery.bench.clients.transactions import read_funders
-from chandlery.bench.cluster import placing
+from chandlery.bench.cluster import placement
 from chandlery.bench.cluster.launch import open_cluster
 from chandlery.bench.cluster.preflight import ClusterPlan, preflight
 from chandlery.bench.commands.runs import (
@@ -120,7 +120,7 @@ from chandlery.bench.workload.scenario import (
 from chandlery.bench.workload.settings import ScenarioErrors
 from chandlery.bench.workload.shop import SHOP
 from chandlery.common.documents import read_text
-from chandlery.common.showing import REDACTED
+from chandlery.common.redaction import REDACTED
 
 SCENARIO_FILE = "scenario.toml"
 SECRETS_FILE = "secrets.json"
@@ -715,7 +715,7 @@ def target_errors(scenario: Scenario, texts: Sequence[str], where: str) -> list[
         external = [spec.name for spec in specs if spec.is_remote]
         problems.lines += command_errors(scenario, external, where)
     faults = _fault_problems(scenario, specs, where, is_whole).lines
-    placed = [*placing.host_table_errors(scenario.hosts or (), where)]
+    placed = [*placement.host_table_errors(scenario.hosts or (), where)]
     if is_whole and not placed:
         placed += _unmatched_names(scenario, specs, where)
     return [*problems.lines, *faults, *placed]

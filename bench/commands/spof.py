@@ -64,7 +64,7 @@ from chandlery.bench.targets.spec import (
     parse_local_targets,
 )
 from chandlery.bench.workload.fault_kinds import MACHINE_LOSS
-from chandlery.common.installed import extras_install_hint
+from chandlery.common.install_info import extras_install_hint
 
 if TYPE_CHECKING:
     from chandlery.bench.running.browser import BrowserLoad

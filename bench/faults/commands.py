@@ -26,7 +26,7 @@ from pathlib import Path
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.workload.scenario import Fault, Scenario
-from chandlery.common.showing import REDACTED, redact_arguments
+from chandlery.common.redaction import REDACTED, redact_arguments
 
 LOG_FILE = "commands.log"
 OUTPUT_BYTES_MAX = 1 << 20

@@ -35,8 +35,8 @@ from chandlery.bench.faults.devices import compile_preload_library, why_no_clock
 from chandlery.bench.faults.equipment import LinkRelays, Sites
 from chandlery.bench.results.descriptor import Descriptor, Endpoint
 from chandlery.bench.workload.sites import SITES_MAX, Site, sites_by_distance
+from chandlery.common.emulated_network import EmulatedNetwork
 from chandlery.common.ports import LOOPBACK
-from chandlery.common.wires import EmulatedNetwork
 
 BALANCER, EDGE = "balancer", "edge-"
 PRELOAD_SOURCE = Path(__file__).with_name("distances.c")

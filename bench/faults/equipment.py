@@ -20,7 +20,7 @@ from chandlery.common.ports import LOOPBACK
 from chandlery.common.relay import HEALTHY_LINK, LinkConditions, ServerLookup, TcpRelay
 
 if TYPE_CHECKING:
-    from chandlery.common.wires import EmulatedNetwork
+    from chandlery.common.emulated_network import EmulatedNetwork
 
 PARTITIONED = LinkConditions(cut=True)
 LinkFault = Callable[[str, str], tuple[LinkConditions, LinkConditions] | None]

@@ -16,7 +16,7 @@ from typing import Any
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import Outcome, Record
-from chandlery.common.showing import redact_urls_in_text
+from chandlery.common.redaction import redact_urls_in_text
 
 MESSAGE_LENGTH_MAX = 600
 ERRORS_SHOWN = 3

@@ -25,10 +25,13 @@ import orjson
 from aiohttp import web
 
 from chandlery.bench.errors import BenchError, converting_read_errors
-from chandlery.bench.live.failures import BackgroundErrors, read_background_errors
-from chandlery.bench.live.picture import ACTIONS as ACTIONS
-from chandlery.bench.live.picture import Observer
-from chandlery.bench.live.shoppers import LiveCustomerStats
+from chandlery.bench.live.background_errors import (
+    BackgroundErrors,
+    read_background_errors,
+)
+from chandlery.bench.live.customer_stats import LiveCustomerStats
+from chandlery.bench.live.observer import ACTIONS as ACTIONS
+from chandlery.bench.live.observer import Observer
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import describe_target, topology_diagram
 from chandlery.bench.results.folder import (
@@ -45,7 +48,7 @@ from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.reading import parse_scenario
 from chandlery.bench.workload.shop import SHOP
 from chandlery.common.documents import read_text
-from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_MODULE_COMMAND
 
 CHART_WINDOW_S = 60
 STATUS_WITHOUT_LOAD = {"waiting": "Comes later.", "done": "Measured."}
@@ -232,7 +235,7 @@ class WatchedTarget:
         in the deployment's diagram.
         """
         if self._trial is not None and (self._trial / SITES_FILE).exists():
-            from chandlery.bench.live.places import region_states
+            from chandlery.bench.live.regions import region_states
 
             self._regions = region_states(self._trial, self._customer_stats, picture)
 
@@ -280,7 +283,7 @@ class WatchedTarget:
                 f"{self.name} has no {part} that could be told to {action}"
             )
         if is_place and self._trial is not None:
-            from chandlery.bench.live.places import check_region_action
+            from chandlery.bench.live.regions import check_region_action
 
             check_region_action(self._trial, part, action)
         if self._trial is not None:

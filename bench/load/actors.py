@@ -20,8 +20,8 @@ from importlib.metadata import version
 from typing import Any, TypeVar, cast
 
 from chandlery.bench.errors import BenchError, ExitCode
-from chandlery.common.installed import extras_install_hint
-from chandlery.common.showing import redact_urls_in_text
+from chandlery.common.install_info import extras_install_hint
+from chandlery.common.redaction import redact_urls_in_text
 
 CONNECT_TIMEOUT_S = 30
 PING_TIMEOUT_S = 30.0

@@ -63,7 +63,7 @@ from chandlery.bench.results.samples import (
 )
 from chandlery.bench.workload.scenario import RetryRule, Scenario
 from chandlery.bench.workload.schedule import Session
-from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_MODULE_COMMAND
 
 CLOCK_MONOTONIC = 1
 TFD_NONBLOCK = os.O_NONBLOCK

@@ -8,8 +8,8 @@ from chandlery.bench.analysis.terms import (
     SHOP_WORDING,
     Wording,
 )
-from chandlery.bench.report.answer import audit_summary
 from chandlery.bench.report.cells import error_count_cell
+from chandlery.bench.report.summary import audit_summary
 from chandlery.bench.results.document import (
     Cell,
     CollapsedDetails,

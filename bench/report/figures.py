@@ -19,10 +19,10 @@ from chandlery.bench.analysis.statistics import LatencySummary
 from chandlery.bench.analysis.sweep import ProbeResult
 from chandlery.bench.analysis.terms import workload_wording
 from chandlery.bench.analysis.trial import OperationResult, TrialResult
-from chandlery.bench.report.answer import opening_summary
-from chandlery.bench.report.limits import executor_names
+from chandlery.bench.report.caveats import executor_names
 from chandlery.bench.report.ratios import TargetComparison, pairwise_comparisons
 from chandlery.bench.report.scaling import projection_figures
+from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.report.throughput import latency_limits, sweep_servers
 from chandlery.bench.results.document import quantile_name
 

@@ -7,11 +7,11 @@ from chandlery.bench.analysis.terms import (
     has_other_reads,
 )
 from chandlery.bench.analysis.trial import TrialResult
-from chandlery.bench.report.hosts import cluster_description
-from chandlery.bench.report.limits import (
+from chandlery.bench.report.caveats import (
     calibration_sentence,
     scheduling_sentence,
 )
+from chandlery.bench.report.hosts import cluster_description
 from chandlery.bench.results.document import (
     FIGURE_NAMES,
     NOT_AVAILABLE,

@@ -29,12 +29,7 @@ from chandlery.bench.analysis.published import (
     save_results,
 )
 from chandlery.bench.analysis.run import RunResult
-from chandlery.bench.report.answer import (
-    advice_for_run,
-    is_smoke_run,
-    opening_summary,
-    run_problems,
-)
+from chandlery.bench.report.caveats import main_caveats
 from chandlery.bench.report.charts import (
     PUBLISHED_SVGS,
     day_chart,
@@ -45,11 +40,16 @@ from chandlery.bench.report.charts import (
 from chandlery.bench.report.figures import medians_as_json
 from chandlery.bench.report.headline import headline_table
 from chandlery.bench.report.hosts import cluster_description, hardware_summary
-from chandlery.bench.report.limits import main_caveats
 from chandlery.bench.report.markdown import escape_markdown, map_text
 from chandlery.bench.report.regions import region_lines
 from chandlery.bench.report.scaling import is_scaling_run, scaling_chart, scaling_table
 from chandlery.bench.report.sections import detail_sections
+from chandlery.bench.report.summary import (
+    advice_for_run,
+    is_smoke_run,
+    opening_summary,
+    run_problems,
+)
 from chandlery.bench.results.descriptor import topology_diagram
 from chandlery.bench.results.document import (
     Block,

@@ -11,7 +11,7 @@ from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.terms import (
     has_other_reads,
 )
-from chandlery.bench.report.answer import plain_description
+from chandlery.bench.report.summary import plain_description
 from chandlery.bench.results.descriptor import Descriptor, site_diagram_entries
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,

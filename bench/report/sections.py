@@ -15,16 +15,16 @@ from chandlery.bench.analysis.terms import (
 from chandlery.bench.analysis.trial import OperationResult, TrialResult
 from chandlery.bench.report import charts
 from chandlery.bench.report.audit import audit_section
+from chandlery.bench.report.caveats import (
+    all_caveats,
+    main_caveats,
+)
 from chandlery.bench.report.cells import error_count_cell, share_cell, time_cell
 from chandlery.bench.report.failures import failed_operations_section, failures_section
 from chandlery.bench.report.headline import (
     metric_cell,
 )
 from chandlery.bench.report.hosts import hosts_section
-from chandlery.bench.report.limits import (
-    all_caveats,
-    main_caveats,
-)
 from chandlery.bench.report.method import method_section, rejected_trials_table
 from chandlery.bench.report.ratios import ratio_table
 from chandlery.bench.report.regions import regions_section

@@ -20,10 +20,10 @@ from chandlery.bench.errors import (
     converting_read_errors,
     format_redacted_value,
 )
-from chandlery.bench.workload.declared import Consensus, Limits
+from chandlery.bench.workload.chain_settings import Consensus, Limits
 from chandlery.common.documents import read_json
+from chandlery.common.redaction import redact_url
 from chandlery.common.settings import NumberRange
-from chandlery.common.showing import redact_url
 
 if TYPE_CHECKING:
     from chandlery.bench.workload.sites import Site

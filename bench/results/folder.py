@@ -58,7 +58,7 @@ from chandlery.bench.errors import (
     converting_read_errors,
 )
 from chandlery.common import documents
-from chandlery.common.showing import format_redacted_error
+from chandlery.common.redaction import format_redacted_error
 
 MANIFEST_FILE = "manifest.json"
 # The files of one trial:

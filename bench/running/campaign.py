@@ -100,7 +100,7 @@ from chandlery.bench.workload.scenario import (
     trial_scenario,
 )
 from chandlery.common.processes.meter import is_alive
-from chandlery.common.showing import redact_urls_in_text
+from chandlery.common.redaction import redact_urls_in_text
 
 if TYPE_CHECKING:
     from chandlery.bench.clients.interface import SetupResult

@@ -220,7 +220,7 @@ class LoadSession:
         """Tell the live web page which geographic site each component is at, and inject
         the site outages that the user requests on that page.
         """
-        from chandlery.bench.live.places import applying_region_actions
+        from chandlery.bench.live.regions import applying_region_actions
 
         control = self.open_control()
         assert control is not None, "what stands in several places was started here"

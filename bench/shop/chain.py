@@ -45,7 +45,7 @@ from chandlery.bench.shop.data import (
     setup_result,
 )
 from chandlery.bench.shop.funds import PLACE_GAS, customer_budgets_wei
-from chandlery.bench.workload.declared import Limits
+from chandlery.bench.workload.chain_settings import Limits
 from chandlery.bench.workload.schedule import Session
 from chandlery.bench.workload.shop import SHOP
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from chandlery.bench.errors import BenchError
 from chandlery.bench.workload.profile import Application
 from chandlery.common.documents import UnreadableInputError, read_json
-from chandlery.common.showing import REDACTED
+from chandlery.common.redaction import REDACTED
 
 SERVICE_OPTION = "--service="
 SERVICE_START_S = 60.0

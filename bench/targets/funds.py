@@ -50,10 +50,10 @@ from chandlery.bench.targets.funds_record import (
     abandoned_records,
 )
 from chandlery.bench.targets.launch import ACCOUNTS_FILE, TargetError
-from chandlery.bench.workload.declared import Limits
+from chandlery.bench.workload.chain_settings import Limits
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.common.documents import write_json
-from chandlery.common.showing import redact_url, redact_urls_in_text
+from chandlery.common.redaction import redact_url, redact_urls_in_text
 
 # Chain ids of development chains: 1337 is geth --dev, and 31337 is anvil, Hardhat and
 # `chandlery dev`.

@@ -75,7 +75,7 @@ from chandlery.bench.workload.fault_kinds import (
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.common.documents import UnreadableInputError, parse_json, read_json
 from chandlery.common.endpoints import ENDPOINT_ENV_VAR
-from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_MODULE_COMMAND
 from chandlery.common.ports import LOOPBACK, free_ports
 
 if TYPE_CHECKING:

@@ -48,9 +48,9 @@ from chandlery.bench.targets.launch import (
 )
 from chandlery.bench.targets.service import RemoteService
 from chandlery.bench.targets.spec import TargetSpec
-from chandlery.bench.workload.declared import BFT, NO_LIMITS, Consensus, Limits
+from chandlery.bench.workload.chain_settings import BFT, NO_LIMITS, Consensus, Limits
 from chandlery.bench.workload.scenario import ExternalChain, Scenario
-from chandlery.common.showing import redact_url
+from chandlery.common.redaction import redact_url
 
 if TYPE_CHECKING:
     from chandlery.bench.workload.sites import Site

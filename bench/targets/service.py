@@ -11,7 +11,7 @@ from chandlery.bench.targets.launch import (
     accepts_connection,
 )
 from chandlery.bench.targets.spec import TargetSpec, application_errors
-from chandlery.common.showing import redact_url
+from chandlery.common.redaction import redact_url
 
 DURABILITY = (
     "acknowledged means that the service returned a 2xx status; what it has "

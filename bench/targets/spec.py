@@ -51,7 +51,7 @@ from chandlery.bench.workload.scenario import ExternalChain
 from chandlery.common.documents import UnreadableInputError
 from chandlery.common.endpoints import parse_endpoint_url
 from chandlery.common.processes.children import why_needs_shell
-from chandlery.common.showing import redact_url, redact_urls_in_text
+from chandlery.common.redaction import redact_url, redact_urls_in_text
 
 if TYPE_CHECKING:
     from chandlery.bench.workload.sites import Site

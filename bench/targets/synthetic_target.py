@@ -23,7 +23,7 @@ from typing import IO, Any
 
 from aiohttp import web
 
-from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_MODULE_COMMAND
 from chandlery.common.ports import free_ports
 from chandlery.common.processes.children import Command, ProcessManager
 from chandlery.common.processes.component import Component, SimpleServer

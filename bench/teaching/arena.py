@@ -16,7 +16,7 @@ from pathlib import Path
 
 from chandlery.bench.cli import ARENA_TARGETS
 from chandlery.bench.errors import BenchError, ExitCode
-from chandlery.bench.live.failures import BackgroundErrors
+from chandlery.bench.live.background_errors import BackgroundErrors
 from chandlery.bench.live.server import ArrivalRate, serve_live_page
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.folder import RunFolder, command_results_folder, write_json

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Annotated, Any
 
-from chandlery.bench.workload.declared import Consensus, Limits
+from chandlery.bench.workload.chain_settings import Consensus, Limits
 from chandlery.bench.workload.fault_kinds import (
     VALIDATOR_TOOLS,
     Scope,

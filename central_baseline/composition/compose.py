@@ -66,7 +66,7 @@ from chandlery.central_baseline.supervisor import (
 )
 from chandlery.common.processes.component import Component
 from chandlery.common.processes.placement import load_placement
-from chandlery.common.showing import format_redacted_error
+from chandlery.common.redaction import format_redacted_error
 
 PeriodicTask = Callable[[ComponentRegistry], Awaitable[None]]
 PublicListeners = Mapping[str, tuple[str, int]]

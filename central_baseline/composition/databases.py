@@ -61,7 +61,7 @@ from chandlery.central_baseline.servers.postgres import (
 )
 from chandlery.common.ports import LOOPBACK, free_ports
 from chandlery.common.processes.component import Component, ServerProcess
-from chandlery.common.showing import format_redacted_error
+from chandlery.common.redaction import format_redacted_error
 
 SINGLE_COPY_DURABILITY = (
     "acknowledged means committed by one PostgreSQL with fsync and "

@@ -34,7 +34,7 @@ from chandlery.central_baseline.servers.haproxy import DatabaseProxy
 from chandlery.common.ports import LOOPBACK, WILDCARD_HOSTS
 from chandlery.common.processes.children import Command
 from chandlery.common.processes.component import Component, JobRunner, ServerProcess
-from chandlery.common.showing import REDACTED, format_redacted_error
+from chandlery.common.redaction import REDACTED, format_redacted_error
 
 START_TIMEOUT_S = 60.0
 """Seconds that a service has to respond to its first request."""

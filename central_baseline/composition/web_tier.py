@@ -75,7 +75,7 @@ from chandlery.central_baseline.supervisor import (
 from chandlery.central_baseline.web.settings import WebSettings
 from chandlery.common.dns import resolve
 from chandlery.common.documents import UnreadableInputError, write_json
-from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_MODULE_COMMAND
 from chandlery.common.keystore import load_delivery_key, public_key_bytes
 from chandlery.common.ports import LOOPBACK, free_ports
 from chandlery.common.processes.children import Command

@@ -52,9 +52,9 @@ from typing import Any, Generic, ParamSpec, Protocol, TypeAlias, TypeVar
 
 import asyncpg
 
-from chandlery.central_baseline.db.connecting import MultiHostConnector
+from chandlery.central_baseline.db.connector import MultiHostConnector
 from chandlery.central_baseline.dsn import Dsn
-from chandlery.common.showing import format_redacted_error
+from chandlery.common.redaction import format_redacted_error
 
 LOG = logging.getLogger("chandlery.database")
 

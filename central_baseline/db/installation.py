@@ -31,7 +31,7 @@ from chandlery.central_baseline.db.database import (
 from chandlery.central_baseline.db.migrations import has_shop, migrate
 from chandlery.central_baseline.dsn import DatabaseNames, Dsn
 from chandlery.central_baseline.errors import RefusedError, StartError
-from chandlery.common.showing import format_redacted_error
+from chandlery.common.redaction import format_redacted_error
 
 MIN_POSTGRES_VERSION = 14
 """Oldest supported major version of PostgreSQL. The schema uses SQL-standard function

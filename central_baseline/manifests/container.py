@@ -87,7 +87,7 @@ def create_database(known: dict[str, Any]) -> int:
     from chandlery.central_baseline.config import DatabasePasswords
     from chandlery.central_baseline.db.database import STATEMENT_FAILURES
     from chandlery.central_baseline.errors import CentralError
-    from chandlery.common.showing import format_redacted_error
+    from chandlery.common.redaction import format_redacted_error
 
     dsn, passwords = known["dsn"], DatabasePasswords(**known["passwords"])
     try:

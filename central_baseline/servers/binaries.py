@@ -34,7 +34,7 @@ from pathlib import Path
 
 from chandlery.central_baseline.errors import UsageError
 from chandlery.common.documents import write_file
-from chandlery.common.installed import extras_install_hint
+from chandlery.common.install_info import extras_install_hint
 from chandlery.common.processes.children import Command, SystemAccount
 from chandlery.common.processes.component import JobRunner
 

@@ -41,7 +41,7 @@ from chandlery.central_baseline.servers.postgres import (
     common_settings,
 )
 from chandlery.common.documents import UnreadableInputError, parse_json
-from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_MODULE_COMMAND
 from chandlery.common.processes.children import Command
 
 CLUSTER_NAME = "shop"

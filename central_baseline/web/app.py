@@ -41,8 +41,8 @@ from chandlery.central_baseline.shop.catalogue_view import (
     CatalogueView,
     ReadThroughCache,
 )
-from chandlery.central_baseline.shop.selling import OrderService
-from chandlery.central_baseline.web import openapi, operating
+from chandlery.central_baseline.shop.order_service import OrderService
+from chandlery.central_baseline.web import admin_routes, openapi
 from chandlery.central_baseline.web.listener import TcpListener
 from chandlery.central_baseline.web.messages import (
     MAX_BATCH_BODY_BYTES,
@@ -84,16 +84,16 @@ def public_app(services: Services) -> web.Application:
 
 def admin_app(services: Services) -> web.Application:
     """Build the application with the operator's private routes."""
-    app = _base_application(services, operating.MAX_BODY_BYTES)
+    app = _base_application(services, admin_routes.MAX_BODY_BYTES)
     openapi.add_routes(app.router, api=False)
-    operating.add_admin_routes(app.router)
+    admin_routes.add_admin_routes(app.router)
     return app
 
 
 def _base_application(services: Services, max_body: int) -> web.Application:
     app = web.Application(middlewares=[request_middleware], client_max_size=max_body)
     if services.settings.access_key is not None:
-        app.middlewares.append(operating.require_access_key)
+        app.middlewares.append(admin_routes.require_access_key)
     app[SERVICES_KEY] = services
     return app
 

@@ -12,9 +12,9 @@ from aiohttp.typedefs import Handler
 
 from chandlery.central_baseline.web import (
     accounts,
+    admin_routes,
     catalogue,
     messages,
-    operating,
     orders,
 )
 from chandlery.central_baseline.web.messages import (
@@ -248,11 +248,11 @@ _ROUTES: tuple[Route, ...] = (
     ("put", "/api/paused", catalogue.set_paused,
      "Pause or resume sales (owner)",
      catalogue.PAUSED_BODY, _PAUSED_RESPONSE, True),
-    ("get", "/live", operating.check_liveness,
+    ("get", "/live", admin_routes.check_liveness,
      "Liveness check", None, None, False),
-    ("get", "/ready", operating.check_readiness,
+    ("get", "/ready", admin_routes.check_readiness,
      "Readiness check, including the database", None, None, False),
-    ("get", "/health", operating.check_health,
+    ("get", "/health", admin_routes.check_health,
      "Load balancer health check (404 while draining)", None, None, False),
     ("get", "/openapi.json", serve_openapi,
      "This document", None, None, False),

@@ -9,7 +9,10 @@ from chandlery.central_baseline.db.accounts import Account
 from chandlery.central_baseline.db.database import DatabaseReader
 from chandlery.central_baseline.db.orders import StoredOrder
 from chandlery.central_baseline.shop.catalogue_view import Sale
-from chandlery.central_baseline.shop.selling import ActionArguments, can_read_order
+from chandlery.central_baseline.shop.order_service import (
+    ActionArguments,
+    can_read_order,
+)
 from chandlery.central_baseline.web.messages import (
     AMOUNT_FIELD,
     DELIVERY_FIELD,

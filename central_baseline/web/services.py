@@ -41,7 +41,7 @@ from chandlery.central_baseline.shop.catalogue_view import (
     CatalogueView,
     ReadThroughCache,
 )
-from chandlery.central_baseline.shop.selling import OrderService
+from chandlery.central_baseline.shop.order_service import OrderService
 from chandlery.central_baseline.web.messages import (
     RETRY_AFTER_S,
     ApiError,
@@ -57,7 +57,7 @@ from chandlery.central_baseline.web.sessions import (
     SessionStore,
 )
 from chandlery.central_baseline.web.settings import WebSettings
-from chandlery.common.showing import format_redacted_traceback
+from chandlery.common.redaction import format_redacted_traceback
 
 LATENCY_BUCKETS_S = (
     0.001,

@@ -13,8 +13,8 @@ from typing import Any, TypeVar
 
 from chandlery.common.interpreter import is_optimized
 from chandlery.node.app.gas_cap import submit_with_gas_cap
+from chandlery.node.app.monitors import DiskSpaceMonitor
 from chandlery.node.app.status import Role, status_json
-from chandlery.node.app.watches import DiskSpaceMonitor
 from chandlery.node.chain.block import Block, Header, HeaderRules
 from chandlery.node.chain.changes import SettingsSchedule, read_changes
 from chandlery.node.chain.genesis import Genesis

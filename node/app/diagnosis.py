@@ -22,7 +22,7 @@ from chandlery.node.app.status_types import (
 from chandlery.node.chain.changes import SettingsChange
 
 # Each of the following constants identifies a diagnosed problem, or is the prefix of an
-# identifier. `watches.py` uses the identifiers to detect that a problem has ended.
+# identifier. `monitors.py` uses the identifiers to detect that a problem has ended.
 MISSING_VALIDATOR_PREFIX = "missing: "
 CLOCK_SUBJECT_PREFIX = "the clock of "
 UPGRADE_NEEDED_PREFIX = "left behind at block "

@@ -41,6 +41,7 @@ from chandlery.node.app.journals import (
 )
 from chandlery.node.app.logs import EventLog, configure_logging
 from chandlery.node.app.maintenance import Maintenance
+from chandlery.node.app.monitors import DiskSpaceMonitor, ProblemMonitor, StallMonitor
 from chandlery.node.app.reachability import endpoint_finder, wait_for_addresses
 from chandlery.node.app.restarts import (
     LOST_LOG_REASON,
@@ -52,7 +53,6 @@ from chandlery.node.app.restarts import (
     wait_for_port,
     wait_until_safe_to_sign,
 )
-from chandlery.node.app.watches import DiskSpaceMonitor, ProblemMonitor, StallMonitor
 from chandlery.node.chain.genesis import Genesis, load_genesis
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.config import (

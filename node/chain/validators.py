@@ -156,7 +156,7 @@ class Signer(Protocol):
 class Verifier(Protocol):
     """Recovers the address that made a signature."""
 
-    def recover_senders(self, digest: Hash32, signature: bytes) -> Address:
+    def recover_signer(self, digest: Hash32, signature: bytes) -> Address:
         """Return the signer. Raises node.primitives.secp256k1.SignatureError."""
         ...
 
@@ -171,7 +171,7 @@ class Secp256k1Verifier:
     def __init__(self, likely: Address | None = None) -> None:
         self._likely_signer = likely
 
-    def recover_senders(self, digest: Hash32, signature: bytes) -> Address:
+    def recover_signer(self, digest: Hash32, signature: bytes) -> Address:
         """Return the address that signed `digest`. Raises SignatureError."""
         return recover(digest, signature, self._likely_signer)
 
@@ -246,7 +246,7 @@ def recover_signers(
     payload = commit_payload(certificate.height, certificate.round, certificate.digest)
     signed = domain.digest(MessageCode.COMMIT, payload)
     try:
-        return [verifier.recover_senders(signed, seal) for seal in certificate.seals]
+        return [verifier.recover_signer(signed, seal) for seal in certificate.seals]
     except SignatureError as error:
         raise CertificateError(f"a seal is not a valid signature: {error}") from error
 

@@ -320,7 +320,7 @@ def _download(url: str, max_bytes: int) -> bytes:
         open_url,
         parse_endpoint_url,
     )
-    from chandlery.common.showing import redact_url
+    from chandlery.common.redaction import redact_url
 
     url = parse_endpoint_url(url)
     try:

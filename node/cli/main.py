@@ -16,7 +16,7 @@ from importlib.metadata import EntryPoint, entry_points, version
 from importlib.util import find_spec
 
 from chandlery.common.commands import CommandError, ExitCode, Parser
-from chandlery.common.showing import (
+from chandlery.common.redaction import (
     format_redacted_error,
     format_redacted_traceback,
     redact_arguments,
@@ -139,7 +139,7 @@ def _import_failure_error(
     module = (error.name or "").partition(".")[0]
     if not extras or find_spec(module):
         return error
-    from chandlery.common.installed import extras_install_hint
+    from chandlery.common.install_info import extras_install_hint
 
     names = extras.split(",")
     return CommandError(

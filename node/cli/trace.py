@@ -18,7 +18,7 @@ from typing import Any
 from chandlery.common.commands import CommandError, ExitCode, add_json_flag, print_json
 from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.common.node_urls import URL_HELP, rpc_url
-from chandlery.common.showing import redact_url
+from chandlery.common.redaction import redact_url
 
 HASH_PATTERN = re.compile(r"(?:0[xX])?([0-9a-fA-F]{64})")
 TIMEOUT_S = 120.0

@@ -18,7 +18,7 @@ from importlib.metadata import requires, version
 from importlib.util import find_spec
 from pathlib import Path
 
-from chandlery.common.installed import extras_install_hint
+from chandlery.common.install_info import extras_install_hint
 from chandlery.node.compiled.loading import (
     CHECKSUM_FILE,
     MODULES,

@@ -35,9 +35,9 @@ MODULES_BY_PACKAGE = {
     "node.chain": "block validators",
     "node.consensus": "codec effects engine events height messages round_state safety "
     "timers",
-    "node.driver": "commits context driver fetching heads loop measures pacing "
+    "node.driver": "body_fetcher commits context driver heads loop metrics pacing "
     "participation peers ports proposals signatures sync transactions",
-    "node.gossip": "catch_up gossip messages",
+    "node.gossip": "block_sync gossip messages",
     "node.primitives": "secp256k1",
     "node.storage": "system",
     "node.transport": "frames mesh peer",

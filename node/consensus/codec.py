@@ -164,7 +164,7 @@ class VoteDecoder:
         payload, signed_digest = cached
         seal = Signature(data[-65:])
         try:
-            author = verifier.recover_senders(signed_digest, seal)
+            author = verifier.recover_signer(signed_digest, seal)
         except SignatureError as error:
             raise MessageInvalid(str(error)) from error
         if isinstance(payload, Prepare):
@@ -297,7 +297,7 @@ def verify_evidence(
     for signed in (evidence.first, evidence.second):
         signed_digest = domain.digest(first.code, encode_payload(signed.payload))
         try:
-            author = verifier.recover_senders(signed_digest, signed.signature)
+            author = verifier.recover_signer(signed_digest, signed.signature)
         except SignatureError as error:
             raise EvidenceInvalid(str(error)) from error
         if author != evidence.first.author or signed.author != author:
@@ -396,7 +396,7 @@ class _Decoder:
         parsed = payload_of(rlp.decode(payload))
         seal = Signature(rlp.to_bytes(rlp.decode(signature), 65))
         signed_digest = self._domain.digest(parsed.code, payload)
-        return Signed(parsed, self._verifier.(signed_digest, seal), seal)
+        return Signed(parsed, self._verifier.recover_signer(signed_digest, seal), seal)
 
     def _decode_signed_payloads(
         self, payload_of: Callable[[rlp.DecodedItem], P], data: bytes

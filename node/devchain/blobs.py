@@ -12,7 +12,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from chandlery.common.ethereum import rlp
-from chandlery.common.installed import install_hint
+from chandlery.common.install_info import install_hint
 from chandlery.node.chain.transaction import BLOB, FIELD_COUNTS, decode_transaction
 from chandlery.node.execution.executor import ErrorKind, TxError
 from chandlery.node.execution.validation import BLOB_VERSION

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import orjson
 
 from chandlery.common.documents import parse_json, read_bytes
-from chandlery.common.showing import format_redacted_error
+from chandlery.common.redaction import format_redacted_error
 from chandlery.node.chain.genesis import GenesisAccount
 from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.execution.executor import AccountOverride

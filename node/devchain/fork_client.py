@@ -28,7 +28,7 @@ import orjson
 import psutil
 
 from chandlery.common.endpoints import is_private_host
-from chandlery.common.showing import redact_url, redact_urls_in_text
+from chandlery.common.redaction import redact_url, redact_urls_in_text
 from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.execution.dev import RemoteFailed
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.common.documents import UnreadableInputError, parse_json
-from chandlery.common.showing import format_redacted_error
+from chandlery.common.redaction import format_redacted_error
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.genesis import Genesis, GenesisError, parse_genesis
 from chandlery.node.chain.hardforks import HARDFORKS

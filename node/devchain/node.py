@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from chandlery.common.showing import redact_url
+from chandlery.common.redaction import redact_url
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis, make_genesis
 from chandlery.node.chain.hardforks import (
     HARDFORKS,

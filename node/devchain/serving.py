@@ -10,7 +10,7 @@ from pathlib import Path
 
 import uvloop
 
-from chandlery.common.showing import redact_url
+from chandlery.common.redaction import redact_url
 from chandlery.node.config import ENV_PREFIX
 from chandlery.node.devchain.accounts import (
     DEFAULT_MNEMONIC,

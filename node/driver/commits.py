@@ -30,7 +30,7 @@ from chandlery.node.driver.ports import (
     DiskFull,
 )
 from chandlery.node.execution.executor import BlockInvalid, Executor, UnknownState
-from chandlery.node.gossip.catch_up import CertifiedBlock
+from chandlery.node.gossip.block_sync import CertifiedBlock
 from chandlery.node.primitives.types import Hash32
 
 log = logging.getLogger(__name__)

@@ -21,7 +21,7 @@ from chandlery.node.chain.validators import Signer, SigningDomain, Verifier
 from chandlery.node.consensus.events import RECENT_COINBASES, Event
 from chandlery.node.consensus.messages import BlockReference
 from chandlery.node.driver.heads import BlockAndReceipts, FinalBlock, Topic
-from chandlery.node.driver.measures import DriverMetrics
+from chandlery.node.driver.metrics import DriverMetrics
 from chandlery.node.driver.participation import ParticipationTracker
 from chandlery.node.driver.ports import (
     AddressRecordStore,

@@ -27,6 +27,7 @@ from chandlery.node.consensus.effects import (
 from chandlery.node.consensus.engine import Engine, EngineStatus
 from chandlery.node.consensus.timers import EngineConfig
 from chandlery.node.driver.accounts import AccountRefresher
+from chandlery.node.driver.body_fetcher import BodyFetcher
 from chandlery.node.driver.commits import BlockCommitter
 from chandlery.node.driver.context import (
     DriverContext,
@@ -34,7 +35,6 @@ from chandlery.node.driver.context import (
     DriverSettings,
     DriverTasks,
 )
-from chandlery.node.driver.fetching import BodyFetcher
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.loop import EngineLoop
 from chandlery.node.driver.pacing import BlockPacer

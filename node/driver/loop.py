@@ -44,7 +44,7 @@ from chandlery.node.consensus.messages import (
 )
 from chandlery.node.consensus.safety import SafetyRecord
 from chandlery.node.driver.context import DriverContext, Timer, block_reference
-from chandlery.node.driver.measures import to_log_entry
+from chandlery.node.driver.metrics import to_log_entry
 from chandlery.node.primitives.types import Address, Hash32
 
 MAX_QUEUED_EVENTS = 10_000

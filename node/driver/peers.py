@@ -14,10 +14,10 @@ from chandlery.node.consensus.messages import (
     ProposalMessage,
     RoundChangeMessage,
 )
+from chandlery.node.driver.body_fetcher import BodyFetcher
 from chandlery.node.driver.commits import BlockCommitter
 from chandlery.node.driver.context import DriverContext
-from chandlery.node.driver.fetching import BodyFetcher
-from chandlery.node.driver.links import PeerExchange, RelayRoutes
+from chandlery.node.driver.discovery import PeerExchange, RelayRoutes
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.driver.signatures import (
     MAX_SIGNED_HEIGHTS_AHEAD,

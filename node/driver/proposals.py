@@ -19,8 +19,8 @@ from chandlery.node.consensus.effects import BuildBlock, ObtainBlock, ValidateBl
 from chandlery.node.consensus.events import BlockBuilt, BlockObtained, BlockValidated
 from chandlery.node.consensus.messages import BlockReference
 from chandlery.node.consensus.timers import MAX_HALVINGS
+from chandlery.node.driver.body_fetcher import BodyFetcher, VerifiedBlock
 from chandlery.node.driver.context import DriverContext, ExecutedBody
-from chandlery.node.driver.fetching import BodyFetcher, VerifiedBlock
 from chandlery.node.execution.executor import (
     BlockEnv,
     BlockInvalid,

@@ -7,7 +7,7 @@ from chandlery.node.chain.binding import BodyMismatch
 from chandlery.node.chain.validators import max_faulty
 from chandlery.node.driver.commits import BlockCommitter
 from chandlery.node.driver.context import DriverContext
-from chandlery.node.gossip.catch_up import (
+from chandlery.node.gossip.block_sync import (
     ApplyBlock,
     BlockSync,
     CertifiedBlock,

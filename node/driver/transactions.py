@@ -31,8 +31,8 @@ from chandlery.node.txpool.queues import (
 # These imports are for type checking only. The single-node development chain imports
 # this module, and does not need the consensus code.
 if TYPE_CHECKING:
+    from chandlery.node.driver.body_fetcher import BodyFetcher
     from chandlery.node.driver.context import DriverContext
-    from chandlery.node.driver.fetching import BodyFetcher
     from chandlery.node.driver.pacing import BlockPacer
 
 MAX_ANNOUNCE_DELAY_MS = 1_000

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 import chandlery_native
 
-from chandlery.common.installed import native_install_hint
+from chandlery.common.install_info import native_install_hint
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.genesis import Genesis, GenesisAccount
 from chandlery.node.chain.hardforks import Hardfork

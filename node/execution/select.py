@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
 
-from chandlery.common.installed import install_hint, native_install_hint
+from chandlery.common.install_info import install_hint, native_install_hint
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.execution.chunks import Importer

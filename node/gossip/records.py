@@ -86,7 +86,7 @@ class NodeRecord:
         """Return whether the record is signed by the node that it describes."""
         digest = _record_digest(domain, self.kind, self.at_ms, self.location)
         try:
-            return verifier.recover_senders(digest, self.signature) == self.address
+            return verifier.recover_signer(digest, self.signature) == self.address
         except SignatureError:
             return False
 

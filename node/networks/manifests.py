@@ -19,7 +19,7 @@ from pathlib import Path
 from shlex import quote
 from string import Template
 
-from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_MODULE_COMMAND
 from chandlery.node.config import NodeConfig, load_config
 from chandlery.node.networks.layout import NetworkError
 

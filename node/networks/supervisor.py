@@ -19,7 +19,7 @@ from pathlib import Path
 from shlex import quote
 from typing import Any
 
-from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_MODULE_COMMAND
 from chandlery.common.jsonrpc import NoResponseError, call
 from chandlery.common.log_files import reopen_on_sighup
 from chandlery.common.ports import is_port_in_use

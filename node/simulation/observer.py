@@ -26,16 +26,16 @@ from chandlery.node.consensus.round_state import (
     Phase,
 )
 from chandlery.node.consensus.safety import SigningGuard
+from chandlery.node.driver.body_fetcher import MAX_FETCHED_BLOCKS
 from chandlery.node.driver.commits import MAX_UNINDEXED_BLOCKS
 from chandlery.node.driver.context import MAX_CACHED_BODIES, MAX_PENDING_REQUESTS
 from chandlery.node.driver.driver import Driver
-from chandlery.node.driver.fetching import MAX_FETCHED_BLOCKS
 from chandlery.node.driver.loop import MAX_QUEUED_EVENTS
 from chandlery.node.driver.peers import MAX_CONCURRENT_BLOCK_REQUESTS
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.driver.signatures import MAX_OBSERVED_VALIDATORS
 from chandlery.node.driver.transactions import MAX_QUEUED_TRANSACTIONS
-from chandlery.node.gossip.catch_up import MAX_BUFFERED_BLOCKS, MAX_PEERS
+from chandlery.node.gossip.block_sync import MAX_BUFFERED_BLOCKS, MAX_PEERS
 from chandlery.node.gossip.gossip import (
     MAX_BACKLOG,
     MAX_CONCURRENT_FETCHES,

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from chandlery.common.endpoints import NO_PROXY_KWARGS
-from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_MODULE_COMMAND
 from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import ConsensusConfig

@@ -217,7 +217,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(IsolationPlugin(), ISOLATION_PLUGIN_NAME)
     if config.getoption("chandlery_gas") or config.getoption("chandlery_coverage"):
         from chandlery.node.devchain.sources.source_map import SourcesError
-        from chandlery.node.testing.measuring import GasCoveragePlugin
+        from chandlery.node.testing.gas_coverage import GasCoveragePlugin
 
         try:
             sources = _defaults(config)["sources"]

@@ -378,7 +378,7 @@ def _validate_signature(
     verifier: Verifier, digest: Hash32, signature: bytes, expected: Address
 ) -> None:
     try:
-        author = verifier.recover_senders(digest, signature)
+        author = verifier.recover_signer(digest, signature)
     except SignatureError as error:
         raise HandshakeRefused(f"the signature is invalid: {error}") from error
     if author != expected:

@@ -16,7 +16,7 @@ from chandlery.bench.analysis.sweep import RateOutcome, next_untried_rate
 from chandlery.bench.commands.compare import RunRequest, measure_all_targets, resume
 from chandlery.bench.errors import BenchError
 from chandlery.bench.progress import Terminal
-from chandlery.bench.report.limits import all_caveats
+from chandlery.bench.report.caveats import all_caveats
 from chandlery.bench.report.page import summary_lines, write_html_report
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,

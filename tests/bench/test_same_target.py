@@ -19,7 +19,7 @@ from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher, RunningTarget
 from chandlery.bench.targets.synthetic_target import SyntheticSettings
 from chandlery.bench.workload.scenario import Scenario
-from tests.bench.test_known_truth import scenario, vars_of
+from tests.bench.test_synthetic_target import scenario, vars_of
 
 RUNS = 20
 TRIALS = 6

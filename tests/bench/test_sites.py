@@ -149,7 +149,7 @@ def test_single_site_run_does_not_import_the_sites_module() -> None:
         "load_scenario(find_scenario('quick'))\n"
         "known = {'chandlery.bench.workload.sites',\n"
         "    'chandlery.bench.faults.distances',\n"
-        "         'chandlery.bench.live.places'}\n"
+        "         'chandlery.bench.live.regions'}\n"
         "sys.exit(str(known & {*sys.modules}) if known & {*sys.modules} else 0)\n"
     )
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.driver.measures import LABELLED_ROUNDS, DriverMetrics, Histogram
+from chandlery.node.driver.metrics import LABELLED_ROUNDS, DriverMetrics, Histogram
 from chandlery.node.metrics import (
     COUNTER_LABELS,
     HISTOGRAMS,

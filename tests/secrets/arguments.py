@@ -51,13 +51,14 @@ FOLDERS = {
         "genesis continue --node",
     ),
     *("peers allow directory", "peers list directory", "join --dir"),
+    *("central up --service-dir", "bench example folder"),
     *("snapshot directory", "restore directory", "peers remove directory"),
 }
 # These arguments may contain a secret, or may be given one by mistake.
 TEXTS = {
     *("doctor url", "status url", "validators list url", "validators propose --rpc"),
     *("validators propose address", "shop deploy --rpc", "shop deploy --moulder"),
-    "shop deploy --rate",
+    *("shop deploy --rate", "central up --service", "central up --service-health"),
     *("shop deploy --courier", "shop receipt --rpc", "shop receipt --shop"),
     *("shop page --rpc", "shop page --shop", "shop page --node"),
     *("bench run --target", "compare --target", "bench cost targets"),

@@ -5,7 +5,7 @@ from typing import Any
 
 from chandlery.bench.results import descriptor
 from chandlery.bench.workload import reading, scenario, settings
-from chandlery.bench.workload.declared import Consensus, Limits
+from chandlery.bench.workload.chain_settings import Consensus, Limits
 from chandlery.bench.workload.sites import Site
 from chandlery.common.documents import read_toml
 from tools.reference.markdown import field_table, table

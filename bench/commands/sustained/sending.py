@@ -36,7 +36,7 @@ from chandlery.bench.commands.sustained.resources import CounterSnapshot, thread
 from chandlery.bench.errors import BenchError
 from chandlery.bench.load.generator import short_gc_pauses
 from chandlery.bench.load.pacing import send_paced
-from chandlery.common.showing import format_redacted_error
+from chandlery.common.redaction import format_redacted_error
 from chandlery.shop_contract.artifact import decode_result, encode_call
 
 ORDER_GAS = 300_000

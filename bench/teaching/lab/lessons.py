@@ -22,7 +22,7 @@ from chandlery.bench.results.folder import command_results_folder, write_json
 from chandlery.bench.teaching.lab.diagrams import write_diagram
 from chandlery.bench.teaching.lab.model import Lesson, LessonReport
 from chandlery.common.documents import parse_toml, read_text
-from chandlery.common.installed import SOURCE_ROOT, docs_root
+from chandlery.common.install_info import SOURCE_ROOT, docs_root
 
 LESSONS_PATH = Path(__file__).with_suffix(".toml")
 WIDTH = 88

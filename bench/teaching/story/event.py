@@ -22,7 +22,7 @@ The outcomes are:
 
 from dataclasses import dataclass
 
-from chandlery.bench.live.shoppers import LiveCustomerStats
+from chandlery.bench.live.customer_stats import LiveCustomerStats
 
 SELLING_OUTCOMES = ("unharmed", "harmed", "recovered")
 EXPECTED_OUTCOMES = ("unharmed", "recovered", "repaired", "one-order", "caught")

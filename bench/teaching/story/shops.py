@@ -27,10 +27,10 @@ from typing import Any
 from chandlery.bench.analysis.orders import check_orders
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.errors import BenchError
-from chandlery.bench.live.failures import BackgroundErrors
-from chandlery.bench.live.picture import ACTIONS as ACTIONS
-from chandlery.bench.live.picture import Observer, label_of
-from chandlery.bench.live.shoppers import LiveCustomerStats
+from chandlery.bench.live.background_errors import BackgroundErrors
+from chandlery.bench.live.customer_stats import LiveCustomerStats
+from chandlery.bench.live.observer import ACTIONS as ACTIONS
+from chandlery.bench.live.observer import Observer, label_of
 from chandlery.bench.results.descriptor import PRIMARY
 from chandlery.bench.results.document import format_count
 from chandlery.bench.results.samples import NS_PER_S, Record
@@ -43,10 +43,14 @@ from chandlery.bench.targets.launch import (
     open_storefront,
 )
 from chandlery.bench.targets.spec import parse_target
+from chandlery.bench.teaching.story.byzantine import ByzantineSimulation
 from chandlery.bench.teaching.story.chapters import Chapter
 from chandlery.bench.teaching.story.event import PresenterAction
-from chandlery.bench.teaching.story.liar import ByzantineSimulation
-from chandlery.bench.teaching.story.way import STORAGE_ROLES, OrderTrace, trace_order
+from chandlery.bench.teaching.story.order_trace import (
+    STORAGE_ROLES,
+    OrderTrace,
+    trace_order,
+)
 from chandlery.shop_contract.jsonrpc import JsonRpcClient, ShopError
 
 SESSIONS_PER_S = 4.0
@@ -238,7 +242,7 @@ class RunningShop:
     async def _attempt_double_spend(self, part: str, event: PresenterAction) -> None:
         """Attempt a double spend, and record which order became final."""
         # Imported here because the signing libraries load slowly.
-        from chandlery.bench.teaching.story.double import attempt_double_spend
+        from chandlery.bench.teaching.story.double_spend import attempt_double_spend
 
         try:
             finalized = await asyncio.to_thread(

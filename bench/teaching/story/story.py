@@ -15,7 +15,7 @@ from typing import Any
 
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.errors import BenchError
-from chandlery.bench.live.failures import BackgroundErrors
+from chandlery.bench.live.background_errors import BackgroundErrors
 from chandlery.bench.teaching.story.chapters import Book
 from chandlery.bench.teaching.story.shops import RunningChapter
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.common.documents import UnreadableInputError, read_json
-from chandlery.common.showing import format_redacted_error
+from chandlery.common.redaction import format_redacted_error
 from chandlery.node.devchain.sources.interfaces import SELECTOR_BYTES, AbiDecoder
 from chandlery.node.devchain.sources.solidity import (
     MAX_DEPTH,

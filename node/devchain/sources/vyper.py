@@ -27,7 +27,7 @@ from chandlery.common.documents import (
     read_json,
     read_text,
 )
-from chandlery.common.installed import install_hint
+from chandlery.common.install_info import install_hint
 from chandlery.node.devchain.sources.files import is_newer, save_cached
 from chandlery.node.devchain.sources.solidity import disassemble
 from chandlery.node.devchain.sources.source_map import (

@@ -53,7 +53,7 @@ class SimulatedSigner:
 class SimulatedVerifier:
     """A `node.chain.validators.Verifier` for the signatures of SimulatedSigner."""
 
-    def recover_senders(self, digest: Hash32, signature: bytes) -> Address:
+    def recover_signer(self, digest: Hash32, signature: bytes) -> Address:
         """Return the address that signed `digest`. Raises SignatureError.
 
         As with ECDSA, a signature of another digest yields an unrelated address.

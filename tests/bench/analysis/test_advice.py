@@ -17,7 +17,7 @@ from chandlery.bench.analysis.advice import (
     advise,
 )
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.report.answer import advice_for_run, opening_summary
+from chandlery.bench.report.summary import advice_for_run, opening_summary
 from chandlery.bench.results.folder import TRIAL_FILE, read_json, write_json
 from tests.bench.made_run import add_target, descriptor, make_run
 from tests.common.wording import mentions

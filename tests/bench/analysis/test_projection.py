@@ -15,11 +15,11 @@ from chandlery.bench.analysis.projection import (
 from chandlery.bench.analysis.resources import BaselineCost, ComponentCost
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.analysis.sweep import ServerLoad, decided_rates, max_sustained_rate
-from chandlery.bench.report.answer import opening_summary, run_problems
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import publish, summary_lines
 from chandlery.bench.report.ratios import pairwise_comparisons
 from chandlery.bench.report.scaling import projection_section, scaling_chart
+from chandlery.bench.report.summary import opening_summary, run_problems
 from chandlery.bench.results.allowance import ALLOWANCE_KEY, QUOTA, CpuAllowance
 from chandlery.bench.results.document import as_markdown
 from chandlery.bench.workload.scenario import SweepSettings

@@ -33,7 +33,7 @@ from chandlery.bench.shop.contract import (
     read_node_states,
 )
 from chandlery.bench.shop.data import Design
-from chandlery.bench.workload.declared import NO_LIMITS
+from chandlery.bench.workload.chain_settings import NO_LIMITS
 from chandlery.bench.workload.schedule import Session, Step
 from chandlery.common.ethereum import rlp
 from chandlery.shop_contract.artifact import encode_call

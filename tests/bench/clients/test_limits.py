@@ -8,7 +8,7 @@ import pytest
 
 from chandlery.bench.clients.http import JsonResponse, RequestFailed
 from chandlery.bench.clients.nodes import NodeClient, RpcRefusal, newest_height
-from chandlery.bench.workload.declared import Limits
+from chandlery.bench.workload.chain_settings import Limits
 from chandlery.common.rpc_limits import POOL_LIMIT, RATE_LIMIT
 
 CALLS = [("echo", (number,)) for number in range(100)]

@@ -17,8 +17,8 @@ from chandlery.bench.faults.distances import SiteNetwork
 from chandlery.bench.running.session import LoadSession, SteadyLoad, steady_load
 from chandlery.bench.targets.launch import Launcher
 from chandlery.bench.workload.sites import Site, sites_of
+from chandlery.common.emulated_network import EmulatedNetwork
 from chandlery.common.processes.meter import COMPONENT_ENV_VAR
-from chandlery.common.wires import EmulatedNetwork
 
 pytestmark = pytest.mark.skipif(
     why_no_clock_shift() is not None, reason=str(why_no_clock_shift())

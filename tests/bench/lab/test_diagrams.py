@@ -33,7 +33,7 @@ from chandlery.node.consensus.messages import (
     RoundChange,
     RoundChangeDraft,
 )
-from chandlery.node.driver.measures import to_log_entry
+from chandlery.node.driver.metrics import to_log_entry
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Hash32
 from tests.bench.made_run import attempted

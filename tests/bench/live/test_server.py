@@ -12,7 +12,7 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.live.failures import BackgroundErrors
+from chandlery.bench.live.background_errors import BackgroundErrors
 from chandlery.bench.live.server import ArrivalRate, make_app
 from chandlery.bench.results.folder import (
     HISTORY_FILE,

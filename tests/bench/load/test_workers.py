@@ -62,7 +62,7 @@ from chandlery.bench.workload.sites import sites_of
 from tests.bench.made_run import record
 from tests.bench.test_campaign import StopAt, tiny
 from tests.bench.test_cli import DEADLINE_S, short_scenario
-from tests.bench.test_known_truth import PATIENT, scenario, vars_of
+from tests.bench.test_synthetic_target import PATIENT, scenario, vars_of
 from tests.common.wording import mentions
 
 SEED = 11

@@ -9,7 +9,6 @@ import pytest
 from chandlery.bench.analysis.advice import AdviceKind
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.report.answer import advice_for_run, opening_summary
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import (
     markdown_report,
@@ -17,6 +16,7 @@ from chandlery.bench.report.page import (
     summary_lines,
     write_html_report,
 )
+from chandlery.bench.report.summary import advice_for_run, opening_summary
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,
     RunFolder,

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.report.answer import audit_summary, opening_summary, run_problems
+from chandlery.bench.report.caveats import all_caveats, main_caveats
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.headline import FAULT_NAMES, headline_table
-from chandlery.bench.report.limits import all_caveats, main_caveats
 from chandlery.bench.report.page import summary_lines, write_html_report
 from chandlery.bench.report.sections import detail_sections
+from chandlery.bench.report.summary import audit_summary, opening_summary, run_problems
 from chandlery.bench.results.document import Chart, as_lines
 from chandlery.bench.results.folder import (
     REMOTE_WORKERS_LABEL,

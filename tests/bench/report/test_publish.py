@@ -10,11 +10,11 @@ import pytest
 
 from chandlery.bench.analysis.published import FIGURES_FILE, RESULTS_FILE, read_run
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.report.answer import ABRIDGED_NOTE
+from chandlery.bench.report.caveats import all_caveats
 from chandlery.bench.report.charts import day_chart
 from chandlery.bench.report.figures import medians_as_json
-from chandlery.bench.report.limits import all_caveats
 from chandlery.bench.report.page import headline_charts, markdown_report, publish
+from chandlery.bench.report.summary import ABRIDGED_NOTE
 from chandlery.bench.results.document import Section, as_markdown
 from chandlery.bench.results.folder import RunFolder, read_json
 from tests.bench.made_run import ORDERS_PER_S, make_run, make_series

@@ -15,7 +15,7 @@ import pytest
 
 from chandlery.bench.analysis.advice import AdviceKind, Criterion
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.report.answer import advice_for_run, opening_summary
+from chandlery.bench.report.summary import advice_for_run, opening_summary
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,
     RunFolder,

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.report.limits import calibration_sentence
+from chandlery.bench.report.caveats import calibration_sentence
 from tests.bench.made_run import make_run
 from tests.common.wording import mentions
 

@@ -17,7 +17,6 @@ from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.cli import configure
 from chandlery.bench.errors import BenchError, ExitCode
-from chandlery.bench.report.answer import audit_summary
 from chandlery.bench.report.difference import manifest_differences, metric_differences
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.gate import evaluate_gate, gate_exit_code
@@ -29,6 +28,7 @@ from chandlery.bench.report.page import (
     summary_lines,
     write_html_report,
 )
+from chandlery.bench.report.summary import audit_summary
 from chandlery.bench.results.folder import MANIFEST_FILE, RunFolder, write_json
 from chandlery.bench.results.samples import (
     Audit,

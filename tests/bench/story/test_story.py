@@ -43,7 +43,7 @@ PATIENCE_S = 60.0
 @pytest.fixture(autouse=True)
 def patient_observers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the timeout, because the view is stale if the supervisor responds late."""
-    monkeypatch.setattr("chandlery.bench.live.picture.QUERY_TIMEOUT_S", PATIENCE_S / 2)
+    monkeypatch.setattr("chandlery.bench.live.observer.QUERY_TIMEOUT_S", PATIENCE_S / 2)
 
 
 async def until(story: Story, wanted: Any) -> dict[str, Any]:
@@ -74,7 +74,7 @@ async def test_a_killed_server_stays_dead_until_it_is_started(
 ) -> None:
     # The crash counts from when `apply_action` returns, and nothing may be sold after
     # that.
-    monkeypatch.setattr("chandlery.bench.live.picture.REFUSED_WITHIN_S", PATIENCE_S)
+    monkeypatch.setattr("chandlery.bench.live.observer.REFUSED_WITHIN_S", PATIENCE_S)
 
     def part(state: dict[str, Any]) -> str:
         return next(

@@ -16,7 +16,7 @@ from chandlery.central_baseline.db.database import (
     StaleReadError,
 )
 from chandlery.central_baseline.db.orders import Purchase
-from chandlery.central_baseline.shop.selling import (
+from chandlery.central_baseline.shop.order_service import (
     OrderService,
     PurchaseResult,
     validate_purchase,

@@ -23,7 +23,7 @@ from chandlery.central_baseline.db.migrations import (
 )
 from chandlery.central_baseline.db.orders import Purchase
 from chandlery.central_baseline.errors import RefusedError
-from chandlery.central_baseline.shop.selling import validate_purchase
+from chandlery.central_baseline.shop.order_service import validate_purchase
 from chandlery.shop_contract.rules import Design, OrderRequest, default_catalogue
 from tests.central_baseline.client import Client, no_database
 from tests.central_baseline.web_shop import superuser_dsn

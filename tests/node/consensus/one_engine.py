@@ -107,7 +107,7 @@ class HashSigner:
 class HashVerifier:
     """A verifier for the signatures of HashSigner."""
 
-    def recover_senders(self, digest: Hash32, signature: bytes) -> Address:
+    def recover_signer(self, digest: Hash32, signature: bytes) -> Address:
         author = Address(signature[:20])
         if HashSigner(author).sign(digest) != signature:
             raise SignatureError("not a signature of this digest")

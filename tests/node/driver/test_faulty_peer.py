@@ -19,13 +19,13 @@ from chandlery.node.consensus.messages import (
     ProposalDraft,
     ProposalMessage,
 )
+from chandlery.node.driver.body_fetcher import BLOCK_RESPONSE_TIMEOUT_MS
 from chandlery.node.driver.context import (
     TRANSFER_GAS,
     DriverSettings,
     block_reference,
 )
 from chandlery.node.driver.driver import Driver
-from chandlery.node.driver.fetching import BLOCK_RESPONSE_TIMEOUT_MS
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.driver.signatures import FORWARDS_BURST
 from chandlery.node.execution.executor import ExecutionResult, ExecutionTimeout

@@ -18,8 +18,12 @@ from chandlery.node.driver.context import (
     DriverTasks,
     Timer,
 )
+from chandlery.node.driver.discovery import (
+    CORRECTION_DELAY_MS,
+    PeerExchange,
+    RelayRoutes,
+)
 from chandlery.node.driver.heads import FinalBlock
-from chandlery.node.driver.links import CORRECTION_DELAY_MS, PeerExchange, RelayRoutes
 from chandlery.node.driver.ports import PeerInfo, WireMessage, WorkerThreads
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.gossip.messages import NodeRecords, Unlinked

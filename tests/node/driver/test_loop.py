@@ -54,7 +54,7 @@ from chandlery.node.driver.context import (
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.loop import EngineLoop, RefusedForSafety
-from chandlery.node.driver.measures import to_log_entry
+from chandlery.node.driver.metrics import to_log_entry
 from chandlery.node.driver.ports import DiskFull, WorkerThreads
 from chandlery.node.execution.executor import ExecutionResult
 from chandlery.node.primitives.keccak import keccak256

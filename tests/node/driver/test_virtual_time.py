@@ -18,10 +18,10 @@ import pytest
 
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
+from chandlery.node.driver.body_fetcher import ADMISSION_WAIT_S
 from chandlery.node.driver.commits import INDEX_BATCH_BLOCKS, INDEX_FLUSH_DELAY_S
 from chandlery.node.driver.context import DriverPorts, DriverSettings, Timer
 from chandlery.node.driver.driver import Driver
-from chandlery.node.driver.fetching import ADMISSION_WAIT_S
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.driver.ports import WireMessage, WorkerThreads
 from chandlery.node.driver.transactions import (

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_MODULE_COMMAND
 from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.common.node_urls import configured_url
 from chandlery.common.timing import wait_until

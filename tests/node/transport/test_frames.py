@@ -343,9 +343,9 @@ class Counting:
         self.count = 0
         self._verifier = Secp256k1Verifier()
 
-    def recover_senders(self, digest: Hash32, signature: bytes) -> Address:
+    def recover_signer(self, digest: Hash32, signature: bytes) -> Address:
         self.count += 1
-        return self._verifier.recover_senders(digest, signature)
+        return self._verifier.recover_signer(digest, signature)
 
 
 def vote(height: int, key: PrivateKey = KEY) -> Message:

@@ -18,8 +18,8 @@ from typing import Any
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.injector import FaultInjector
-from chandlery.bench.live.failures import BackgroundErrors
-from chandlery.bench.live.shoppers import NOTICEABLE_LATENCY_S, LiveCustomerStats
+from chandlery.bench.live.background_errors import BackgroundErrors
+from chandlery.bench.live.customer_stats import NOTICEABLE_LATENCY_S, LiveCustomerStats
 from chandlery.bench.results.document import format_milliseconds
 from chandlery.bench.results.folder import (
     LIVE_STATE_FILE,

@@ -16,7 +16,6 @@ from chandlery.bench.analysis.metrics import (
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.analysis.statistics import ComparisonOutcome
 from chandlery.bench.analysis.validity import ValidityCheck
-from chandlery.bench.report.answer import opening_summary
 from chandlery.bench.report.failures import total_failures
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import (
@@ -25,6 +24,7 @@ from chandlery.bench.report.page import (
     write_html_report,
 )
 from chandlery.bench.report.ratios import compare_targets
+from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.report.trust import (
     colluders_needed,
     describe_operator_risk,

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from chandlery.bench.live.shoppers import LiveCustomerStats
+from chandlery.bench.live.customer_stats import LiveCustomerStats
 from chandlery.bench.results.folder import HISTORY_FILE, LIVE_STATE_FILE, write_json
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.results.samples import INTERRUPTED, LineWriter, Record
@@ -99,7 +99,7 @@ def test_outage_duration_grows_while_the_shop_is_stalled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = SimpleNamespace(time=lambda: 1040.0)
-    monkeypatch.setattr("chandlery.bench.live.shoppers.time", clock)
+    monkeypatch.setattr("chandlery.bench.live.customer_stats.time", clock)
     shoppers = written(tmp_path, *(bought(at, at + 0.1) for at in range(20)))
     assert shoppers.median_latency_s() == pytest.approx(0.1)
     now = {"began_at": 1000.0, "waiting": 3, "buying_since_ns": int(25e9)}

@@ -10,7 +10,7 @@ import pytest
 
 from chandlery.node.devchain.sources.project import Sources
 from chandlery.node.devchain.sources.source_map import SourceMap
-from chandlery.node.testing.measuring import (
+from chandlery.node.testing.gas_coverage import (
     DEPLOYMENT_LABEL,
     Branch,
     GasCoverageRecorder,

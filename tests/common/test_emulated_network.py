@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager
 import psutil
 import pytest
 
-from chandlery.common import wires as module
+from chandlery.common import emulated_network as module
+from chandlery.common.emulated_network import EmulatedNetwork
 from chandlery.common.relay import HEALTHY_LINK, LinkConditions, StreamPair, TcpRelay
-from chandlery.common.wires import EmulatedNetwork
 from tests.common.test_relay import PATIENCE_S, ask, echo, is_silent
 
 WAY_S = 0.03

@@ -8,7 +8,7 @@ import pytest
 
 from chandlery.bench.results.descriptor import parse_descriptor
 from chandlery.bench.teaching.lab.diagrams import FINALIZED_LABEL, LogEntry
-from chandlery.bench.teaching.story.way import (
+from chandlery.bench.teaching.story.order_trace import (
     LOG_TAIL_BYTES,
     _purchase_log_lines,
     steps_on_chain,

@@ -34,7 +34,7 @@ from collections import deque
 from contextlib import suppress
 from ipaddress import IPv4Address
 
-from chandlery.common.installed import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_MODULE_COMMAND
 from chandlery.common.relay import (
     LinkDirection,
     ServerLookup,

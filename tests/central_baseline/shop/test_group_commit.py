@@ -6,8 +6,8 @@ from collections.abc import Sequence
 import pytest
 
 from chandlery.central_baseline.db.database import Overloaded
-from chandlery.central_baseline.shop import selling
-from chandlery.central_baseline.shop.selling import (
+from chandlery.central_baseline.shop import order_service
+from chandlery.central_baseline.shop.order_service import (
     FULL_GROUP_SIZE,
     LINGER_THRESHOLD,
     MAX_GROUP_SIZE,
@@ -46,7 +46,7 @@ async def commits() -> Commits:
 
 def shared(monkeypatch: pytest.MonkeyPatch, commits: Commits) -> GroupCommit[int, int]:
     """Return a GroupCommit that allows only one group in flight."""
-    monkeypatch.setattr(selling, "MAX_CONCURRENT_COMMITS", 1)
+    monkeypatch.setattr(order_service, "MAX_CONCURRENT_COMMITS", 1)
     return GroupCommit(commits.commit)
 
 
@@ -76,7 +76,7 @@ async def test_writes_arriving_during_a_commit_share_the_next_commit(
 async def test_second_commit_starts_early_only_for_a_full_batch(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(selling, "SLOW_COMMIT_S", 60)
+    monkeypatch.setattr(order_service, "SLOW_COMMIT_S", 60)
     gathered = GroupCommit(commits.commit)
     sent = [asyncio.create_task(gathered.submit(0))]
     await commits.next()
@@ -108,7 +108,7 @@ async def send_together(
 async def test_commit_lingers_until_the_previous_batch_size_is_reached(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(selling, "LINGER_S", 60)
+    monkeypatch.setattr(order_service, "LINGER_S", 60)
     gathered = GroupCommit(commits.commit)
     many = range(0, 2 * LINGER_THRESHOLD, 2)
     await send_together(gathered, commits, many)
@@ -130,7 +130,7 @@ async def test_commit_stops_lingering_after_the_load_drops(
     many = range(0, 2 * LINGER_THRESHOLD, 2)
     await send_together(gathered, commits, many)
     await send_together(gathered, commits, [2])
-    monkeypatch.setattr(selling, "LINGER_S", 60)
+    monkeypatch.setattr(order_service, "LINGER_S", 60)
     await send_together(gathered, commits, [4])
     assert commits.groups == [[*many], [2], [4]]
 
@@ -151,7 +151,7 @@ async def test_slow_commit_does_not_block_later_writes(commits: Commits) -> None
 async def test_write_that_times_out_in_the_queue_is_never_sent(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(selling, "QUEUE_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(order_service, "QUEUE_TIMEOUT_S", 0.0)
     gathered = shared(monkeypatch, commits)
     slow = asyncio.create_task(gathered.submit(0))
     await commits.next()
@@ -165,9 +165,9 @@ async def test_write_that_times_out_in_the_queue_is_never_sent(
 async def test_commit_slot_is_reusable_after_slow_commits_filled_all_slots(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(selling, "MAX_CONCURRENT_COMMITS", 2)
-    monkeypatch.setattr(selling, "SLOW_COMMIT_S", 0.001)
-    monkeypatch.setattr(selling, "QUEUE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(order_service, "MAX_CONCURRENT_COMMITS", 2)
+    monkeypatch.setattr(order_service, "SLOW_COMMIT_S", 0.001)
+    monkeypatch.setattr(order_service, "QUEUE_TIMEOUT_S", 0.05)
     gathered = GroupCommit(commits.commit)
     slow = []
     for _ in range(2):

@@ -13,7 +13,7 @@ from typing import Any
 
 import orjson
 
-from chandlery.bench.live.picture import label_of
+from chandlery.bench.live.observer import label_of
 from chandlery.bench.results.descriptor import Descriptor
 from chandlery.bench.results.samples import NS_PER_MS, NS_PER_S, Record
 from chandlery.bench.running.session import SteadySession

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.bench.errors import BenchError
-from chandlery.bench.live.failures import BackgroundErrors
+from chandlery.bench.live.background_errors import BackgroundErrors
 from chandlery.bench.results.document import format_count, join_with_and
 from chandlery.bench.teaching.lab.lesson_run import (
     BYZANTINE_NODE,

@@ -10,7 +10,10 @@ import pytest
 from chandlery.central_baseline.db.accounts import Account
 from chandlery.central_baseline.db.orders import Purchase, PurchaseSnapshot
 from chandlery.central_baseline.shop.catalogue_view import CoalescedRead
-from chandlery.central_baseline.shop.selling import can_read_order, validate_purchase
+from chandlery.central_baseline.shop.order_service import (
+    can_read_order,
+    validate_purchase,
+)
 from chandlery.shop_contract.rules import (
     Design,
     OrderRequest,

@@ -9,13 +9,13 @@ import pytest
 from chandlery.bench.analysis.advice import FailureSeverity, worst_failure_severity
 from chandlery.bench.analysis.regions import site_results
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.report.answer import opening_summary
 from chandlery.bench.report.regions import (
     LINK_METHOD_NOTES,
     region_lines,
     regions_section,
     regions_table,
 )
+from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.results.document import Chart, as_html
 from chandlery.bench.results.folder import PACKET_LINKS, RELAY_LINKS
 from chandlery.bench.workload.reading import load_scenario

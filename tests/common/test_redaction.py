@@ -4,7 +4,7 @@ secrets.
 
 import pytest
 
-from chandlery.common.showing import (
+from chandlery.common.redaction import (
     format_redacted_error,
     format_redacted_traceback,
     redact_url,

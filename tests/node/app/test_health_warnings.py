@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from chandlery.node.app.diagnosis import CountdownMonitor
-from chandlery.node.app.watches import DiskSpaceMonitor, ProblemMonitor, StallMonitor
+from chandlery.node.app.monitors import DiskSpaceMonitor, ProblemMonitor, StallMonitor
 from tests.common.wording import figures_in, mentions
 from tests.node.app.statuses import early, follower, standing, well
 

@@ -12,12 +12,12 @@ import pytest
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.devices import why_no_clock_shift
 from chandlery.bench.faults.injector import FaultInjector, FaultTools, LinkRelays, Sites
-from chandlery.bench.live.places import (
+from chandlery.bench.live.customer_stats import LiveCustomerStats
+from chandlery.bench.live.regions import (
     applying_region_actions,
     check_region_action,
     region_states,
 )
-from chandlery.bench.live.shoppers import LiveCustomerStats
 from chandlery.bench.results.descriptor import site_diagram_entries
 from chandlery.bench.results.folder import (
     HISTORY_FILE,
@@ -28,7 +28,7 @@ from chandlery.bench.results.folder import (
 )
 from chandlery.bench.results.samples import LineWriter
 from chandlery.bench.workload.sites import sites_of
-from tests.bench.live.test_picture import arena  # noqa: F401 - a fixture
+from tests.bench.live.test_observer import arena  # noqa: F401 - a fixture
 from tests.bench.made_run import attempted, descriptor
 from tests.browser import PHONE, Chromium, Guest, set_size
 

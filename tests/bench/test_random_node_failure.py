@@ -1,6 +1,6 @@
 """Tests that kill, pause or partition a random node during a browser purchase.
 
-    pytest -m long tests/bench/test_any_node_dies.py
+    pytest -m long tests/bench/test_random_node_failure.py
 
 `DRILL_FAULTS` sets the number of faults (default 50), and `DRILL_SEED` repeats a run.
 """

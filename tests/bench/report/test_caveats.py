@@ -6,13 +6,13 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.limits import (
+from chandlery.bench.report.caveats import (
     all_caveats,
     cpu_caveats,
     main_caveats,
     precision_caveat,
 )
+from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import summary_lines
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from tests.bench.made_run import QUICK, SCENARIO, make_run, make_series

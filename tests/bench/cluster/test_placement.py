@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.cluster.placing import (
+from chandlery.bench.cluster.placement import (
     explain_placement,
     generator_hosts,
     host_table_errors,

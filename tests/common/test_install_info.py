@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.common import installed
-from chandlery.common.installed import (
+from chandlery.common import install_info
+from chandlery.common.install_info import (
     docs_root,
     extras_install_hint,
     install_hint,
     native_install_hint,
 )
-from chandlery.common.showing import redact_urls_in_text
+from chandlery.common.redaction import redact_urls_in_text
 
 COMMIT = "4f6c" * 10
 
@@ -23,7 +23,7 @@ COMMIT = "4f6c" * 10
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Create a site-packages directory outside any checkout."""
     (tmp_path / "site" / "chandlery-0.1.0.dist-info").mkdir(parents=True)
-    monkeypatch.setattr(installed, "SOURCE_ROOT", tmp_path / "site")
+    monkeypatch.setattr(install_info, "SOURCE_ROOT", tmp_path / "site")
     monkeypatch.syspath_prepend(tmp_path / "site")
     return tmp_path / "site"
 

@@ -16,7 +16,7 @@ import pytest
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import Cgroups, why_no_cgroups
-from chandlery.bench.live.picture import Observer, label_of
+from chandlery.bench.live.observer import Observer, label_of
 from chandlery.bench.live.traffic import TrafficMeter
 from chandlery.common.documents import read_json
 from chandlery.common.processes.control import call_control
@@ -105,8 +105,8 @@ async def test_components_stay_in_the_diagram_while_supervisor_is_slow(
 
     async with Observer(read_json(network / "descriptor.json")) as observer:
         before = await shown(observer, "node1", "up")
-        monkeypatch.setattr("chandlery.bench.live.picture.QUERY_TIMEOUT_S", 0.01)
-        monkeypatch.setattr("chandlery.bench.live.picture.Control.components", never)
+        monkeypatch.setattr("chandlery.bench.live.observer.QUERY_TIMEOUT_S", 0.01)
+        monkeypatch.setattr("chandlery.bench.live.observer.Control.components", never)
         after = await observer.state()
     assert [one["id"] for one in after["parts"]] == [
         one["id"] for one in before["parts"]

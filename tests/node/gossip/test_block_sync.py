@@ -17,8 +17,8 @@ from chandlery.node.chain.validators import (
     ValidatorSet,
     commit_payload,
 )
-from chandlery.node.gossip import catch_up
-from chandlery.node.gossip.catch_up import (
+from chandlery.node.gossip import block_sync
+from chandlery.node.gossip.block_sync import (
     MAX_PEERS,
     ApplyBlock,
     BlockRefused,
@@ -226,15 +226,15 @@ def test_block_ranges_are_requested_from_several_peers_in_parallel(
 def test_in_flight_requests_and_buffered_blocks_are_bounded(
     world: World, links: list[Link], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(catch_up, "MAX_BLOCKS_PER_RESPONSE", 2)
-    monkeypatch.setattr(catch_up, "MAX_BUFFERED_BLOCKS", 6)
+    monkeypatch.setattr(block_sync, "MAX_BLOCKS_PER_RESPONSE", 2)
+    monkeypatch.setattr(block_sync, "MAX_BUFFERED_BLOCKS", 6)
     world.silent = set(PEERS)
     for peer in PEERS:
         world.announce(peer, links)
     world.wait(LIMITS.grace_ms)
     assert len(world.asked) == 3  # six blocks
-    monkeypatch.setattr(catch_up, "MAX_BUFFERED_BLOCKS", 600)
-    monkeypatch.setattr(catch_up, "MAX_IN_FLIGHT", 4)
+    monkeypatch.setattr(block_sync, "MAX_BUFFERED_BLOCKS", 600)
+    monkeypatch.setattr(block_sync, "MAX_IN_FLIGHT", 4)
     world.perform(world.machine.on_status(PEERS[0], 40, world.now_ms))
     assert len(world.asked) == 4
 
@@ -423,7 +423,7 @@ def test_blocks_beyond_the_requested_count_are_ignored(
 def test_number_of_tracked_sync_peers_is_bounded(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(catch_up, "MAX_PEERS", 2)
+    monkeypatch.setattr(block_sync, "MAX_PEERS", 2)
     for peer in PEERS:
         world.machine.on_status(peer, 0, 0)
     assert len(world.machine._peers) == 2

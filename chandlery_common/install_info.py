@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from chandlery.common.showing import NATIVE_SOURCE_PATH
+from chandlery.common.redaction import NATIVE_SOURCE_PATH
 
 PACKAGE_NAME = "chandlery"
 NATIVE_PACKAGE_NAME = "chandlery-native"

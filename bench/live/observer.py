@@ -28,7 +28,7 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import Cgroups
 from chandlery.bench.faults.effects import Injection
 from chandlery.bench.faults.equipment import FaultTools
-from chandlery.bench.live.failures import BackgroundErrors
+from chandlery.bench.live.background_errors import BackgroundErrors
 from chandlery.bench.live.traffic import Address, TrafficMeter
 from chandlery.bench.results.descriptor import (
     CUSTOMERS_ID,
