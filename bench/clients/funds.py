@@ -45,6 +45,8 @@ def account_seed(folder: Path) -> str | None:
 def ether(wei: int) -> str:
     """Format an amount in ether, with at least four significant digits."""
     amount = Decimal(wei).scaleb(-18)
+    if amount > 10**12:  # The account of `geth --dev` holds about 10^59 ether.
+        return f"{amount:.3e} ether"
     digits = f"{amount:,.{max(1, 3 - amount.adjusted())}f}"
     return f"{digits.rstrip('0').rstrip('.')} ether"
 

@@ -179,6 +179,7 @@ def test_a_seed_depends_on_the_key_and_the_salt() -> None:
         (1, "0.000000000000000001"),
         (12_345 * 10**12, "0.01234"),
         (10**21, "1,000"),
+        (2**256, "1.158e+59"),
     ],
 )
 def test_amounts_are_shown_in_ether(wei: int, text: str) -> None:
