@@ -132,7 +132,7 @@ def spec_with_former_names(
     has_aliases = names or was_package or fullname in table.members
     spec = PathFinder.find_spec(fullname, path) if has_aliases else None
     if spec and isinstance(spec.loader, SourceFileLoader):
-        spec.loader = _WithFormerNames(spec.loader, names)
+        spec.loader = _WithFormerNames(spec.loader.name, spec.loader.path)
         if spec.submodule_search_locations is None and was_package:
             spec.submodule_search_locations = []
         return spec
@@ -154,17 +154,18 @@ def hand_over(package: str) -> None:
     spec.loader.exec_module(module)
 
 
-class _WithFormerNames(SourceFileLoader):
-    def __init__(self, loader: SourceFileLoader, names: Names) -> None:
-        super().__init__(loader.name, loader.path)
-        self._names = names
+def add_former_names(module: ModuleType) -> None:
+    """Give an executed module, and its classes, their names from older releases."""
+    _answer_for(module, table.additions.get(module.__name__, {}))
+    for old, new in table.members.get(module.__name__, {}).items():
+        owner, _, name = old.partition(".")
+        _alias_member(getattr(module, owner), name, new)
 
+
+class _WithFormerNames(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
-        _answer_for(module, self._names)
-        for old, new in table.members.get(self.name, {}).items():
-            owner, _, name = old.partition(".")
-            _alias_member(getattr(module, owner), name, new)
+        add_former_names(module)
 
 
 def _alias_member(owner: Any, old: str, new: str) -> None:

@@ -97,7 +97,7 @@ def call(
     CHANDLERY_ENDPOINT.
 
     Raises NoResponseError if no response arrives, RpcResponseError for an error
-    response, and Unreadable if `url` is invalid.
+    response, and UnreadableInputError if `url` is invalid.
     """
     body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": list(params)}
     url = parse_endpoint_url(url)
@@ -111,10 +111,8 @@ def call(
     except urllib.error.HTTPError as error:
         with error:
             data = error.read(most_bytes + 1)
-        status, wait_s = (
-            error.code,
-            parse_retry_after_s(error.headers.get("Retry-After", "")),
-        )
+        status = error.code
+        wait_s = parse_retry_after_s(error.headers.get("Retry-After", ""))
         if status == HTTPStatus.UNAUTHORIZED:
             token_hint = f"{display_url} requires a token: set {TOKEN_ENV_VAR}"
             raise NoResponseError(

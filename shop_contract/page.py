@@ -46,11 +46,8 @@ def write_page(
     announced by the chain's nodes. Raises ShopError.
     """
     rpc = JsonRpcClient(endpoint)
-    candidates = nodes or [
-        endpoint,
-        *_configured_node_urls(shop),
-        *_announced_node_urls(rpc),
-    ]
+    configured = [endpoint, *_configured_node_urls(shop)]
+    candidates = nodes or [*configured, *_announced_node_urls(rpc)]
     node_urls = list(dict.fromkeys(map(_normalize_url, candidates)))
     numbered = [url for url in nodes if "//[" in url]
     if numbered:
@@ -76,9 +73,7 @@ def write_page(
             "shop": {
                 "address": shop["address"].lower(),
                 "block": shop.get("block", 0),
-                **{
-                    name: shop[name] for name in DEFAULT_STOREFRONT_INFO if name in shop
-                },
+                **{key: shop[key] for key in DEFAULT_STOREFRONT_INFO if key in shop},
                 "nodes": [
                     {"name": names.get(url, url.partition("//")[2]), "url": url}
                     for url in urls

@@ -354,19 +354,15 @@ def reproduce(arguments: argparse.Namespace) -> int:
                 "done again; name a newer one"
             )
     fields = Fields(manifest, str(path))
-    source, texts = (
-        fields.text("scenario_source"),
-        stored_target_texts(path.parent, fields),
-    )
+    source = fields.text("scenario_source")
+    texts = stored_target_texts(path.parent, fields)
     seed = fields.read_integer("seed", low=-SEED_MAX, high=SEED_MAX)
     now = {"packages": package_versions(), "machine": machine_facts(path.parent)}
     run_changes = manifest_differences({k: manifest[k] for k in now}, now)
     terminal = Terminal()
-    terminal.print_line(
-        format_headed_list(
-            "This differs from then in", run_changes, "nothing recorded"
-        ).strip()
-    )
+    heading = "This differs from then in"
+    differences = format_headed_list(heading, run_changes, "nothing recorded")
+    terminal.print_line(differences.strip())
     stored = parse_scenario(source, "manifest's scenario")
     named_scenario = _named_scenario(arguments, stored.workload)
     if named_scenario and not any(fault.inject for fault in stored.faults):
@@ -399,11 +395,8 @@ def reproduce(arguments: argparse.Namespace) -> int:
         metric_changes = metric_differences(
             read_result(path.parent), read_result(folder.path)
         )
-        print(
-            format_headed_list(
-                "Now over then", [d.sentence for d in metric_changes], "nothing in both"
-            )
-        )
+        sentences = [change.sentence for change in metric_changes]
+        print(format_headed_list("Now over then", sentences, "nothing in both"))
     return code
 
 

@@ -225,13 +225,9 @@ async def _run_stage(
     Return the results so far, and whether all faults have been tested.
     """
     stage_name = f"stage-{number}"
+    folder, rate = plan.folder / stage_name, plan.sessions_per_s
     load = SteadyLoad(
-        plan.target,
-        plan.folder / stage_name,
-        STAGE_S_MAX,
-        plan.sessions_per_s,
-        plan.faults,
-        sites=plan.sites,
+        plan.target, folder, STAGE_S_MAX, rate, plan.faults, sites=plan.sites
     )
     stage = StageResults()
     async with AsyncExitStack() as stack:

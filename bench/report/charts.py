@@ -119,13 +119,7 @@ def load_sweep_chart(result: RunResult) -> Chart | None:
                 plot.cross((x, ms), colour)
     tail_name = quantile_name(result.scenario.sweep_objective.order_quantile)
     rows: list[Row] = [
-        [
-            name,
-            format_number(x),
-            format_number(p50),
-            format_number(tail),
-            "yes" if held else "no",
-        ]
+        [name, *map(format_number, (x, p50, tail)), "yes" if held else "no"]
         for name, curve in curves.items()
         for x, p50, tail, held in curve
     ]

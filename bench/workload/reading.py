@@ -233,7 +233,7 @@ def _parse_with_errors(text: str, where: str) -> tuple[Scenario, ScenarioErrors]
     arrivals = fields.read(
         "arrivals", lambda: _read_arrivals(fields.read_table("arrivals"), steps, sites)
     ) or ((), ())
-    repeats = 1 if general.size == "quick" else 3
+    repeats, has = 1 if general.size == "quick" else 3, fields.has
     scenario = Scenario(
         **asdict(general),
         **asdict(table("designs", ProductChoice) or ProductChoice(0, 1)),
@@ -245,13 +245,9 @@ def _parse_with_errors(text: str, where: str) -> tuple[Scenario, ScenarioErrors]
         faults=each("fault", lambda item: _read_fault(item, bool(sites))),
         objective=table("objective", Objective),
         validity=table("validity", ValidityLimits),
-        trials=table("trials", TrialSettings)
-        if fields.has("trials")
-        else TrialSettings(),
+        trials=table("trials", TrialSettings) if has("trials") else TrialSettings(),
         loads=each("load", _read_load),
-        knee=table("knee", SweepSettings, repeats=repeats)
-        if fields.has("knee")
-        else None,
+        knee=table("knee", SweepSettings, repeats=repeats) if has("knee") else None,
         source=text,
         sites=sites,
         site_arrivals=arrivals[1],
@@ -319,6 +315,10 @@ def _read_arrivals(
             for site in sites
         )
         return _sum_rate_curves(by_site), by_site
+    return _read_rate_points(fields), ()
+
+
+def _read_rate_points(fields: Fields) -> tuple[RatePoint, ...]:
     strict = Fields({"points": fields.read_raw("points")}, fields.table_name)
     points = tuple(
         item.read_dataclass(RatePoint) for item in strict.read_tables("points")
@@ -333,7 +333,7 @@ def _read_arrivals(
         raise BenchError(
             f"{fields.table_name}.points: a rate above 0 is needed somewhere"
         )
-    return points, ()
+    return points
 
 
 def _sum_rate_curves(curves: Sequence[Sequence[RatePoint]]) -> tuple[RatePoint, ...]:

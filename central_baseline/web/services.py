@@ -304,12 +304,8 @@ async def request_middleware(
     )
     try:
         if is_shed:
-            raise ApiError(
-                503,
-                "overloaded",
-                "too many concurrent requests; this one had no effect",
-                {"Retry-After": RETRY_AFTER_S},
-            )
+            message = "too many concurrent requests; this one had no effect"
+            raise ApiError(503, "overloaded", message, {"Retry-After": RETRY_AFTER_S})
         response = await handler(request)
     except ApiError as refusal:
         response = _error_response(refusal)

@@ -438,17 +438,13 @@ def _open_driver_ports(
     stack.callback(executor.close)
     if config.p2p.tls and renew_if_damaged(config.directory / "tls"):
         log.warning("the TLS certificate was damaged, so the node created a new one")
-    invitations, known_nodes = (
-        Invitations(config.directory),
-        KnownNodesFile(config.directory),
-    )
+    invitations = Invitations(config.directory)
+    known_nodes = KnownNodesFile(config.directory)
     verifier = Secp256k1Verifier()
     domain = SigningDomain(genesis.chain_id, genesis.digest)
 
     def invited() -> set[Address]:
-        """Return the non-validator nodes that may connect: the nodes invited by the
-        operator, and all former validators.
-        """
+        """Return who else may connect: invited nodes and all former validators."""
         return {*invitations(), *genesis.validators.addresses, *store.signers}
 
     tls = config.directory / "tls"
@@ -471,12 +467,8 @@ def _open_driver_ports(
         on_settings=mesh.slots.apply_settings,
         on_wasted=mesh.on_wasted,
     )
-    kept_blocks = config.storage.keep_blocks
-    return (
-        ports,
-        mesh,
-        Maintenance(genesis, store, index, executor, workers, kept_blocks),
-    )
+    kept = config.storage.keep_blocks
+    return ports, mesh, Maintenance(genesis, store, index, executor, workers, kept)
 
 
 async def _log_warnings(chain: NodeChain, disk: DiskSpaceMonitor, folder: Path) -> None:

@@ -144,12 +144,12 @@ class World:
         self.history = History(partial(getattr, loop, "now_ms"))
         self.genesis = simulation_genesis(plan.size, plan.founded_s)
         domain = SigningDomain(CHAIN_ID, self.genesis.digest)
-        self.network = SimulatedNetwork(
-            loop, self._seeded_random("wire"), domain, self.history
-        )
+        random = self._seeded_random("wire")
+        self.network = SimulatedNetwork(loop, random, domain, self.history)
         movers = [f.hosts[0] for f in plan.faults if f.kind is FaultKind.MOVE]
         if movers:
             self.network.addresses = AddressModel(named=tuple(movers[2:]))
+        untrusted = dict.fromkeys((*plan.faulty, *plan.wiped_validators))
         self._around = SharedEnvironment(
             loop,
             self.network,
@@ -158,9 +158,7 @@ class World:
             domain,
             plan.pool_limit,
             ExecutionCache(),
-            tuple(
-                map(host_address, dict.fromkeys((*plan.faulty, *plan.wiped_validators)))
-            ),
+            tuple(map(host_address, untrusted)),
             record,
         )
         self.hosts: dict[str, Host] = {}
@@ -180,20 +178,10 @@ class World:
         self._dead_hosts: list[str] = []
         self.network.on_broadcast = self._on_broadcast
         self.clients = [
-            Client(
-                client_account(FIRST_CLIENT_ACCOUNT + number),
-                self._seeded_random(f"client {number}"),
-                self.servers,
-                self.history,
-            )
+            self._new_client(FIRST_CLIENT_ACCOUNT + number, f"client {number}")
             for number in range(plan.clients)
         ]
-        self.operator = Client(
-            client_account(OPERATOR_ACCOUNT),
-            self._seeded_random("operator"),
-            self.servers,
-            self.history,
-        )
+        self.operator = self._new_client(OPERATOR_ACCOUNT, "operator")
         self._burst_random = self._seeded_random("bursts")
         self._tasks: list[asyncio.Task[None]] = []
         self.before_healing: Callable[[], Awaitable[None]] = self._wait_until_healing
@@ -320,6 +308,10 @@ class World:
         elif fault.kind is FaultKind.KILL:
             self._dead_hosts += fault.hosts
 
+    def _new_client(self, account: int, label: str) -> Client:
+        random = self._seeded_random(label)
+        return Client(client_account(account), random, self.servers, self.history)
+
     def _inject(self, fault: Fault) -> None:
         match fault.kind:
             case FaultKind.KILL | FaultKind.POWER | FaultKind.RECOVER:
@@ -347,10 +339,8 @@ class World:
                     0.5: PowerCutTiming.AFTER,
                 }
                 count = int(fault.value)
-                disk.power_cut_at = (
-                    disk.write_count + count,
-                    crash_points[fault.value - count],
-                )
+                timing = crash_points[fault.value - count]
+                disk.power_cut_at = (disk.write_count + count, timing)
             case FaultKind.FULL:
                 self.hosts[fault.hosts[0]].disk.is_full = True
             case FaultKind.SYNC:
@@ -367,9 +357,8 @@ class World:
                 address = self.hosts[fault.hosts[0]].signer.address
                 self.operator.queue.append((LEAVE, address))
             case FaultKind.CHANGE:
-                self.operator.queue.append(
-                    (CHANGE, settings_argument(int(fault.value)))
-                )
+                argument = settings_argument(int(fault.value))
+                self.operator.queue.append((CHANGE, argument))
             case FaultKind.UNLINKED:
                 self.network.sever(*fault.hosts)
             case FaultKind.FAR:

@@ -33,6 +33,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from chandlery.common.former import add_former_names
+
 if TYPE_CHECKING:
     from eth_account.signers.local import LocalAccount
     from web3 import AsyncWeb3, Web3
@@ -675,14 +677,5 @@ def _qbft_arguments(request: pytest.FixtureRequest) -> dict[str, Any]:
     return arguments
 
 
-def __getattr__(name: str) -> object:
-    """Keep `plugin.OPEN` importable, although `OPEN` is now defined in chain.py.
-
-    The usual aliases for moved names (`former.txt`) do not work here, because pytest
-    loads this module with its own import hook.
-    """
-    if name != "OPEN":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from chandlery.node.testing.chain import OPEN_CHAINS
-
-    return OPEN_CHAINS
+# pytest loads this module with its own import hook, which adds no aliases.
+add_former_names(sys.modules[__name__])

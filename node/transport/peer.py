@@ -89,9 +89,7 @@ class Peer:
         self.close_reason = ""
         """The reason why this node closed the connection, or empty if it has not."""
         self.close_timeout_s = limits.CLOSE_TIMEOUT_S
-        """Seconds to wait for the connection to close gracefully. It is set to 0 if the
-        peer misbehaves.
-        """
+        """Seconds to wait for a graceful close; 0 if the peer misbehaves."""
         self._link = link
         self._queue: deque[bytes] = deque()
         self._bulk_queue: deque[bytes] = deque()
@@ -104,9 +102,7 @@ class Peer:
         delivers one frame and yields that frame's cost in rate limit tokens.
         """
         self._resume_handle: asyncio.Handle | None = None
-        """The scheduled call that resumes processing the peer's input after a rate
-        limit pause.
-        """
+        """The scheduled call that resumes reading after a rate limit pause."""
         self._closed_event = asyncio.Event()
         self._frame_limiter = TokenBucket(
             rate_limits.FRAMES_PER_S, rate_limits.FRAMES_BURST

@@ -19,7 +19,7 @@ async def test_chaos_run_with_kills_pauses_and_partitions_reports_no_problems(
     tmp_path: Path,
 ) -> None:
     found = await chaos.run(tmp_path / "net", MINUTES)
-    assert found.violations == [], found.lines()
+    assert found.violations == []
     assert set(found.recoveries) == {"killed", "paused", "in halves"}
 
 

@@ -73,7 +73,7 @@ def blocks() -> Iterator[str]:
     texts = descriptions(errors)
     names = [name for name in texts if type(getattr(errors, name)) is int]
     # `MIN_LEGACY_FIRST_BYTE` is the only integer in `errors` that is not an error code.
-    names.remove("LEGACY_LIST")
+    names.remove("MIN_LEGACY_FIRST_BYTE")
     rows = ((str(getattr(errors, name)), texts[name]) for name in names)
     yield table(("Code", "Meaning"), rows)
 

@@ -55,33 +55,12 @@ CLASSES: tuple[type, ...] = (
     simulated.SimulationFailed,
 )
 INTERNAL = {
-    *("send_sigterm", "restore_state", "decode_with", "default_sender", "terminate"),
-    *(
-        "explain_transaction",
-        "first_failure_since",
-        "transaction_failure",
-        "is_in_state",
-        "matches",
-        "save_state",
-    ),
-    *(
-        "attach_receipts",
-        "project",
-        "replay_steps",
-        "require_code",
-        "to_reverted_error",
-        "steps",
-        "title",
-    ),
-    *(
-        "client",
-        "log_emitters",
-        "first_local_block",
-        "is_sponsored",
-        "run_call",
-        "send",
-    ),
-    *("transact_with", "view_overrides", "batch"),
+    *("attach_receipts", "batch", "client", "decode_with", "default_sender"),
+    *("explain_transaction", "first_failure_since", "first_local_block", "is_in_state"),
+    *("is_sponsored", "log_emitters", "matches", "project", "replay_steps"),
+    *("require_code", "restore_state", "run_call", "save_state", "send"),
+    *("send_sigterm", "steps", "terminate", "title", "to_reverted_error"),
+    *("transact_with", "transaction_failure", "view_overrides"),
 }
 """Class members that the API reference omits, because only the pytest plugin uses them.
 """
