@@ -41,7 +41,7 @@ from chandlery.node.networks.founding import (
     install_genesis,
     read_own_founder,
 )
-from chandlery.node.storage.index_coverage import Coverage
+from chandlery.node.storage.index_coverage import IndexCoverage
 from chandlery.node.storage.keystore import load_node_key
 from tools.chain_writer import ChainWriter
 from tools.client import connect
@@ -128,7 +128,7 @@ class NodeProcess:
                 suppress(NoResponseError, sqlite3.Error),
                 closing(sqlite3.connect(path)) as db,
             ):
-                if Coverage.load(db).last >= height:
+                if IndexCoverage.load(db).last >= height:
                     call(self.url, "eth_blockNumber")
                     return
         raise RuntimeError(f"{self.directory} did not reach block {height}")
