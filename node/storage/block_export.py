@@ -4,7 +4,7 @@ is running.
 
 import zlib
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from sqlite3 import Connection
 from typing import Any
@@ -17,7 +17,7 @@ from chandlery.node.primitives.types import Hash32
 from chandlery.node.storage.block_store import (
     BLOCKS_FILE,
     HEADER_UP_TO_SQL,
-    LIVE_BODIES,
+    FileDamaged,
     connect,
     damaged,
     decompress_block,
@@ -75,8 +75,15 @@ class BlockExport:
         return next((batch[0] for batch in self.batches_in_range(height, height)), None)
 
     def prepared_bodies(self) -> list[tuple[int, Hash32, bytes]]:
-        """Return the height, hash and encoding of each prepared, unfinalized block."""
-        return self._rows(f"SELECT height, digest, block FROM {LIVE_BODIES}")
+        """Return the height, hash and encoding of each prepared, unfinalized block. If
+        the newest final block is unreadable, obsolete blocks may be included.
+        """
+        newest = 0
+        # A restore must still find the block that the safety log has committed to.
+        with suppress(FileDamaged):
+            newest = self.newest_height()
+        query = "SELECT height, digest, block FROM bodies WHERE height > ?"
+        return self._rows(query, newest)
 
     def evidence(self) -> list[bytes]:
         """Return the encoded evidence of double signing."""

@@ -12,7 +12,11 @@ import pytest
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.storage.block_export import export_blocks
-from chandlery.node.storage.block_store import BLOCKS_FILE, SqliteBlockStore
+from chandlery.node.storage.block_store import (
+    BLOCKS_FILE,
+    FileDamaged,
+    SqliteBlockStore,
+)
 from tests.node.storage.samples import GENESIS_HASH, VALIDATORS, finals
 
 RELEASED_TABLE = """
@@ -55,6 +59,31 @@ def test_an_obsolete_block_is_neither_loaded_nor_exported(folder: Path) -> None:
     with opened(folder) as store, export_blocks(folder, genesis) as export:
         assert store.body(first.header.digest) is None
         assert export.prepared_bodies() == []
+
+
+def test_a_prepared_block_is_exported_although_the_newest_block_is_damaged(
+    folder: Path,
+) -> None:
+    *finalized, prepared = finals(60)
+    with opened(folder) as store:
+        for final in finalized:
+            store.append(final)
+        prepare(store, prepared)
+    data = bytearray((folder / BLOCKS_FILE).read_bytes())
+    newest = finalized[-1].header.digest
+    table_leaf = 0x0D
+    for start in range(0, len(data), 4096):
+        page = data[start : start + 4096]
+        if page[0] == table_leaf and newest in page and prepared.encoded not in page:
+            data[start : start + 4096] = bytes(4096)
+    (folder / BLOCKS_FILE).write_bytes(data)
+    genesis: Any = SimpleNamespace(validators=VALIDATORS)
+    with export_blocks(folder, genesis) as export:
+        with pytest.raises(FileDamaged):
+            export.newest_height()
+        assert export.prepared_bodies() == [
+            (60, prepared.header.digest, prepared.encoded)
+        ]
 
 
 def test_storing_a_block_deletes_only_obsolete_ones(folder: Path) -> None:
