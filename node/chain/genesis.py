@@ -71,12 +71,12 @@ class ConsensusConfig:
     """
 
     gathering_ms: int = 40
-    """A fixed time that a proposer waits for more transactions after the first one. New
-    networks set it to 0, and then batch transactions only under load.
+    """A fixed time that a proposer waits for more transactions after the first one.
+    Local networks set it to 0, and then batch transactions only under load.
     """
     min_block_interval_ms: int = 100
-    """Minimum time between blocks. New networks set it to 1. For compatibility with
-    older networks, the value 100 turns both delays off unless `gathering_ms` is 0.
+    """Minimum time between blocks. Local networks set it to 1. Unless `gathering_ms` is
+    0, the value 100 turns both delays off, so that blocks are produced on demand.
     """
     empty_block_period_ms: int = 5_000
     """The time between blocks while there are no transactions."""
@@ -153,8 +153,9 @@ class ConsensusConfig:
 
 
 NEW_NETWORK = ConsensusConfig(gathering_ms=0, min_block_interval_ms=1)
-"""The settings with which networks are created. The defaults of `ConsensusConfig`
-cannot change, because they are part of the hash of a genesis file that omits a key.
+"""The settings with which local networks are created. The defaults of `ConsensusConfig`
+cannot change, because they are part of the hash of a genesis file that omits a key, and
+of the hash that `genesis agree` derives.
 """
 
 

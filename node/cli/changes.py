@@ -59,7 +59,11 @@ SETTINGS = {
         "MS",
         "the new time between blocks while there are no transactions",
     ),
-    "min_block_interval_ms": ("MS", "the new minimum time between blocks"),
+    "min_block_interval_ms": (
+        "MS",
+        "the new minimum time between blocks; for on-demand blocks, give 1 if "
+        "genesis.json sets gathering_ms to 0, and otherwise 100",
+    ),
     "round_timeout_ms": (
         "MS",
         "the new round timeout, after which another validator proposes",

@@ -10,7 +10,6 @@ import argparse
 import re
 import sys
 import time
-from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 from shlex import quote
@@ -31,7 +30,8 @@ OPTION_MINIMUMS = {"gas_limit": 21_000, **dict.fromkeys(TIMER_SETTINGS, 1)}
 LIMIT_HELP = {
     "gas_limit": "the block gas limit",
     "empty_block_period_ms": "time between blocks while there are no transactions",
-    "min_block_interval_ms": "minimum time between blocks",
+    "min_block_interval_ms": "minimum time between blocks; 100 selects on-demand block "
+    "production",
     "round_timeout_ms": "timeout of the first consensus round",
 }
 MAX_START_DELAY_S = 366 * 24 * 3600
@@ -92,8 +92,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def _add_consensus_arguments(agree: argparse.ArgumentParser) -> None:
     """Add the options of `genesis agree` for the consensus settings."""
-    from chandlery.node.chain.genesis import NEW_NETWORK
+    from chandlery.node.chain.genesis import ConsensusConfig
 
+    defaults = ConsensusConfig()
     agree.add_argument(
         "--open",
         action="store_true",
@@ -109,7 +110,7 @@ def _add_consensus_arguments(agree: argparse.ArgumentParser) -> None:
             flag,
             type=int,
             metavar=unit,
-            help=f"{LIMIT_HELP[name]} (default: {getattr(NEW_NETWORK, name)})",
+            help=f"{LIMIT_HELP[name]} (default: {getattr(defaults, name)})",
         )
 
 
@@ -199,7 +200,10 @@ def parse_timestamp(text: str) -> int:
 
 
 def _consensus(arguments: argparse.Namespace) -> Any:
-    from chandlery.node.chain.genesis import NEW_NETWORK
+    """Return the consensus settings. Their defaults must never change, because founders
+    who run different releases compare the resulting genesis hash.
+    """
+    from chandlery.node.chain.genesis import ConsensusConfig
 
     settings: dict[str, Any] = {}
     for name, minimum in OPTION_MINIMUMS.items():
@@ -209,8 +213,7 @@ def _consensus(arguments: argparse.Namespace) -> Any:
                 flag = flag_name(name)
                 raise CommandError(f"{flag} must be at least {minimum}")
             settings[name] = value
-    return replace(
-        NEW_NETWORK,
+    return ConsensusConfig(
         zero_base_fee=arguments.zero_base_fee,
         open_to_followers=arguments.open,
         **settings,

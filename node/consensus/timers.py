@@ -14,9 +14,8 @@ from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.primitives.types import Address
 
 ON_DEMAND_INTERVAL_MS = 100
-"""The `min_block_interval_ms` with which earlier releases created networks that produce
-blocks on demand. It keeps that meaning where `gathering_ms` is not zero, as in those
-networks.
+"""The `min_block_interval_ms` that selects on-demand blocks where `gathering_ms` is not
+zero, as in networks created by earlier releases or by `genesis agree`.
 """
 PROPOSAL_FLOOR_MS = 140
 """Minimum time to wait for a PROPOSAL on a chain without a gathering delay."""

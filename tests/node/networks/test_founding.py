@@ -98,6 +98,25 @@ def test_genesis_agree_gives_same_hash_for_any_order_of_peer_entries(
     assert sorted(load_config(Path("me"), environment={}).p2p.peers) == sorted(lines)
 
 
+@pytest.mark.parametrize(
+    ("options", "released_hash"),
+    [
+        ((), "d823c754dbc1105efc708a5c7b57aabe019f1d34805f3739ce1cdfab857fa654"),
+        (
+            ("--min-block-interval-ms", 250),
+            "04b21d9272ab8f16b1ab3af7e0b044155e95b0ebf803e585d37093ef67c2ba25",
+        ),
+    ],
+)
+def test_genesis_agree_gives_the_same_hash_as_earlier_releases(
+    capsys: pytest.CaptureFixture[str], options: tuple[object, ...], released_hash: str
+) -> None:
+    founders = (f"{A}@a.example:30303", f"{B}@b.example:30303")
+    words = (*founders, "--time", "2026-01-31T18:00Z", *options, "--json")
+    answer = json.loads(run(capsys, "genesis", "agree", *words))
+    assert answer["genesis_hash"] == "0x" + released_hash
+
+
 def test_different_time_or_option_gives_a_different_genesis_hash(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], lines: list[str]
 ) -> None:
