@@ -31,7 +31,7 @@ from chandlery.bench.analysis.terms import (
     workload_wording,
 )
 from chandlery.bench.results.history import filter_records
-from chandlery.bench.results.samples import NS_PER_S, Record
+from chandlery.bench.results.samples import NS_PER_S, WORKLOAD_ERROR_PREFIX, Record
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.scenario import Objective
 from chandlery.bench.workload.shop import SHOP
@@ -55,6 +55,8 @@ REASON_PATTERNS = (
     (r"^not_signed_in$", "not signed in"),
     (r"^http_(\d+)$", r"HTTP status \1"),
 )
+LOCATED_ERROR = re.compile(r"[^/]*?\.py:\d+:")
+"""The start of an error text that names a line of the workload."""
 REASON_LENGTH_MAX = 60
 NO_REASON = "no reason given"
 
@@ -109,23 +111,36 @@ def merge_failure_counts(failures: Iterable[FailureCount]) -> list[FailureCount]
 def failure_reason(record: Record) -> str:
     """Return a short, normalized reason for an operation's failure."""
     error = _last_error(record)
+    if located := LOCATED_ERROR.match(error):
+        return printable(located[0] + _masked(error[located.end() :])).strip()
     if (generator_error := _match_generator_error(error)) is not None:
         return generator_error
     for pattern, description in REASON_PATTERNS:
         if match := re.search(pattern, error, re.IGNORECASE):
             return match.expand(description)
-    # Mask amounts and addresses, so that similar error messages are counted together.
-    text = re.sub(r"0x[0-9a-f]+|\d{2,}", "…", error.replace("_", " "), flags=re.I)
+    text = _masked(error.replace("_", " "))
     return printable(text[:REASON_LENGTH_MAX]).strip() or NO_REASON
 
 
+def _masked(text: str) -> str:
+    """Mask amounts and addresses, so that similar messages are counted together."""
+    return re.sub(r"0x[0-9a-f]+|\d{2,}", "…", text, flags=re.I)
+
+
 def is_generator_failure(record: Record) -> bool:
-    """Return whether an operation failed because the load generator ran out of
-    resources, such as file descriptors.
+    """Return whether an operation failed because of the workload's code, or because the
+    load generator ran out of resources, such as file descriptors.
     """
-    return (
-        record.outcome != "ok"
-        and _match_generator_error(_last_error(record)) is not None
+    return record.outcome != "ok" and (
+        is_workload_failure(record)
+        or _match_generator_error(_last_error(record)) is not None
+    )
+
+
+def is_workload_failure(record: Record) -> bool:
+    """Return whether an operation failed because of the workload's code."""
+    return record.outcome != "ok" and _last_error(record).startswith(
+        WORKLOAD_ERROR_PREFIX
     )
 
 

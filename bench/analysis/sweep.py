@@ -30,6 +30,7 @@ from chandlery.bench.analysis.terms import (
 from chandlery.bench.analysis.validity import (
     DEFAULT_VALIDITY,
     OBSERVER_LAG_CHECK,
+    WORKLOAD_CHECK,
     ValidityCheck,
     observer_lag_checks,
     validity_checks,
@@ -148,6 +149,8 @@ class ProbeResult:
     def disturbance(self) -> str:
         """What other than the target may have limited this probe, or ""."""
         failed = {gate.name for gate in self.gates if not gate.passes}
+        if WORKLOAD_CHECK in failed:
+            return WORKLOAD_CHECK
         if CPU_SUPPLY_CHECK in failed:
             return "machine out of CPU"
         if OBSERVER_LAG_CHECK in failed:
@@ -196,7 +199,11 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     reasons = reasons or [*(slo_result.misses if slo_result.held is False else ())]
     if last - first > _backlog_max(len(measured), seconds, objective.order_latency_ms):
         reasons.append(f"backlog grew from {first:.0f} to {last:.0f} operations")
-    reasons += [g.sentence for g in checked if g.unit == "of all" and not g.passes]
+    reasons += [
+        gate.sentence
+        for gate in checked
+        if not gate.passes and (gate.unit == "of all" or gate.name == WORKLOAD_CHECK)
+    ]
     servers, machine_share = _cpu_use(raw, start_ns, end_ns)
     blocks = sum(start_ns <= b.get("final_ns", -1) < end_ns for b in raw.observations)
     return ProbeResult(

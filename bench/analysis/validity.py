@@ -2,7 +2,8 @@
 
 By default, the load generator's p99 scheduling delay ("lag") must be within max(5 ms,
 10 % of the reported p99 latency). It may use at most 80 % of a core, and drop at most
-0.1 % of the sessions. A chain's block observer must keep up. A trial that fails a check
+0.1 % of the sessions. A chain's block observer must keep up, and at most 0.1 % of the
+operations may fail in a workload's own code. A trial that fails a check
 (`ValidityCheck`) is INVALID: it is published with the reason, but is not compared.
 
 Other programs on the machine add latency. Their effect appears as generator lag, and as
@@ -10,6 +11,7 @@ CPU time that neither the target nor the generator used.
 """
 
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import accumulate
@@ -17,6 +19,8 @@ from typing import Any
 
 from chandlery.bench.analysis.cost import usage_between
 from chandlery.bench.analysis.objective import (
+    failure_reason,
+    is_workload_failure,
     was_unsent,
 )
 from chandlery.bench.analysis.resources import baseline_boundary_samples
@@ -25,7 +29,7 @@ from chandlery.bench.analysis.statistics import (
 )
 from chandlery.bench.results.folder import HEAL_FAILED, INJECT_FAILED
 from chandlery.bench.results.history import RawTrial, filter_records
-from chandlery.bench.results.samples import NS_PER_S, Record
+from chandlery.bench.results.samples import NS_PER_S, WORKLOAD_ERROR_PREFIX, Record
 from chandlery.bench.workload.scenario import (
     Objective,
     Phases,
@@ -101,6 +105,7 @@ def validity_checks(
         )
     return [
         *special,
+        *_workload_checks(raw.records),
         ValidityCheck(
             "generator lag p99",
             lag_ms,
@@ -120,6 +125,24 @@ def validity_checks(
             "of all",
         ),
     ]
+
+
+WORKLOAD_CHECK = "errors in the workload"
+WORKLOAD_ERROR_SHARE_MAX = 0.001
+
+
+def _workload_checks(records: Sequence[Record]) -> list[ValidityCheck]:
+    """Return a check of the operations that failed in the workload's code, if any."""
+    reasons = Counter(map(failure_reason, filter(is_workload_failure, records)))
+    if not reasons:
+        return []
+    count, reason = reasons.total(), reasons.most_common(1)[0][0]
+    words = (
+        f"{count:,} of {len(records):,} operations failed in the workload's code, most "
+        f"often at {reason.removeprefix(WORKLOAD_ERROR_PREFIX)}"
+    )
+    allowed = WORKLOAD_ERROR_SHARE_MAX * len(records)
+    return [ValidityCheck(WORKLOAD_CHECK, count, allowed, "times", words)]
 
 
 def _disturbance_checks(raw: RawTrial) -> list[ValidityCheck]:

@@ -98,13 +98,17 @@ class Transport(Protocol):
 
 
 class AiohttpTransport:
-    """The default HTTP transport, based on aiohttp."""
+    """The default HTTP transport, based on aiohttp. With `is_plain`, it follows no
+    redirects and keeps no cookies, like the other transport.
+    """
 
-    def __init__(self) -> None:
+    def __init__(self, is_plain: bool = False) -> None:
+        self._follows = not is_plain
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=30),
             timeout=aiohttp.ClientTimeout(total=None),
             auto_decompress=True,
+            cookie_jar=aiohttp.DummyCookieJar() if is_plain else None,
         )
 
     async def exchange(
@@ -113,7 +117,7 @@ class AiohttpTransport:
         """Send one request and return its response."""
         try:
             async with self._session.request(
-                method, url, data=data, headers=headers
+                method, url, data=data, headers=headers, allow_redirects=self._follows
             ) as response:
                 raw = await _read_limited_body(response)
         except aiohttp.ClientConnectorError as error:
@@ -355,7 +359,7 @@ class ConnectionLimit:
 class HttpClient:
     """An HTTP client that uses the endpoints of one target in rotation. `client`
     selects the HTTP library: "aiohttp" or "httptools". `headers` are sent with every
-    request.
+    request. With `is_plain`, neither library follows redirects or keeps cookies.
     """
 
     def __init__(
@@ -363,7 +367,9 @@ class HttpClient:
         urls: list[str],
         client: str = "aiohttp",
         headers: Mapping[str, str] | None = None,
+        is_plain: bool = False,
     ) -> None:
+        self._is_plain = is_plain
         self._urls = cycle(urls)
         self._headers = dict(headers or {})
         self._client = client
@@ -372,7 +378,10 @@ class HttpClient:
 
     async def open(self) -> None:
         """Make the connection pool."""
-        self._transport = TRANSPORTS[self._client]()
+        if self._is_plain and self._client == "aiohttp":
+            self._transport = AiohttpTransport(is_plain=True)
+        else:
+            self._transport = TRANSPORTS[self._client]()
 
     async def close(self) -> None:
         """Close the connection pool."""

@@ -37,7 +37,9 @@ class ServiceEndpoints(Endpoints):
 
 
 class ServiceClient:
-    """The connections to one service. `headers` are sent with every request."""
+    """The connections to one service. `headers` are sent with every request, and
+    `is_plain` is that of `HttpClient`.
+    """
 
     def __init__(
         self,
@@ -46,12 +48,13 @@ class ServiceClient:
         headers: Mapping[str, str],
         asks_first: bool = False,
         health_path: str = HEALTH_PATH,
+        is_plain: bool = False,
     ) -> None:
         urls = [endpoint.url for endpoint in descriptor.endpoints]
-        self.http = HttpClient(urls, client, headers)
+        self.http = HttpClient(urls, client, headers, is_plain)
         # Health checks have their own connections, so that they do not queue behind
         # users' requests.
-        self.health_http = HttpClient(urls, client, headers)
+        self.health_http = HttpClient(urls, client, headers, is_plain)
         self.endpoints = ServiceEndpoints(descriptor, self.health_http, health_path)
         self.prefers_first_endpoint = asks_first
         self._health_checker = HealthChecker(self.endpoints)

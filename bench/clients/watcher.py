@@ -57,6 +57,7 @@ class FinalTransaction:
     logs: list[dict[str, Any]]
     block: int
     final_ns: int
+    gas_used: int = 0
 
 
 class BlockWatcher:
@@ -319,6 +320,7 @@ class BlockWatcher:
                     logs=receipt["logs"],
                     block=int(receipt["blockNumber"], 16),
                     final_ns=final_ns,
+                    gas_used=int(receipt.get("gasUsed") or "0x0", 16),
                 )
             )
 

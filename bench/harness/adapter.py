@@ -9,7 +9,8 @@ import asyncio
 import hashlib
 import secrets
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property
 from random import Random
@@ -32,13 +33,13 @@ from chandlery.bench.harness.definition import (
     operations_of,
     overrides_hook,
 )
+from chandlery.bench.harness.keys import KEY_DIGITS, NormalKeys, normalize_keys
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
 from chandlery.bench.harness.state import pickle_state, restore_state
-from chandlery.bench.results.samples import Audit, Outcome
+from chandlery.bench.results.samples import WORKLOAD_ERROR_PREFIX, Audit, Outcome
 from chandlery.bench.workload.profile import WRITE
 from chandlery.bench.workload.schedule import Session, Step, global_customer_number
 
-KEY_DIGITS = 64
 PREFIX_DIGITS = 16
 """The leading hex digits of a key that are random for each setup. The other digits come
 from the seed, and alone would repeat on a target that outlives a trial.
@@ -65,6 +66,29 @@ class User:
         """The number of those requests that the target acknowledged as writes."""
         self.final_ns: int | None = None
         """When the last response arrived, if that was before the request returned."""
+        self._writes_in_flight = 0
+        self._failed_write: AttemptResult | None = None
+        self._has_unknown_write = False
+
+    @contextmanager
+    def _tracking_write(self) -> Iterator[None]:
+        """Note how a write ends, because the workload may catch its error."""
+        self._writes_in_flight += 1
+        try:
+            yield
+        except RequestError as error:
+            self._failed_write = error.answer
+            self._has_unknown_write |= error.answer.outcome is Outcome.UNKNOWN
+            raise
+        except asyncio.CancelledError:
+            self._has_unknown_write = True
+            raise
+        finally:
+            self._writes_in_flight -= 1
+
+    @property
+    def _may_have_written(self) -> bool:
+        return bool(self.writes or self._writes_in_flight or self._has_unknown_write)
 
     @property
     def number(self) -> int:
@@ -104,6 +128,8 @@ class WorkloadAdapter(ABC):
 
     reads: str
     user_type: type[User]
+    is_shared = False
+    """Whether other clients may write to the target, even if none has done so yet."""
 
     def __init__(self, workload: Workload[Any, Any], code: UserCode = NO_CODE) -> None:
         self.workload = workload
@@ -115,6 +141,10 @@ class WorkloadAdapter(ABC):
         self.keys: list[str] = []
         """The keys that the next read-back is about, as `0x` hex."""
         self._key_prefix = ""
+        self._setup_keys: set[str] = set()
+        self._normal_keys = NormalKeys()
+        self._must_write: set[str] = set()
+        """The audited operations whose writes the target acknowledged in the setup."""
         self._unscheduled_count = 0
         self._accounts: dict[str, int] = {}
 
@@ -189,9 +219,12 @@ class WorkloadAdapter(ABC):
             await self.wait_for_replication()
             if definition.is_audited:
                 written[user.operation.key] = name
+                self._must_write.update([name] * user.writes)
         if overrides_hook(type(self.workload), "read_back"):
             progress("trying the read-back")
             await self._check_read_back(written)
+        else:
+            self._must_write.clear()
 
     async def run_once(
         self, function: Function, number: int, is_write: bool, name: str = ""
@@ -202,6 +235,8 @@ class WorkloadAdapter(ABC):
         step = Step(name, 0.0, 0, 1, seed)
         session = Session(-self._unscheduled_count, 0.0, number, "setup", (step,))
         key = secrets.token_hex(KEY_DIGITS // 2)
+        if is_write:
+            self._setup_keys.add(key)
         operation = Operation(session, 0, step, None, attempt=1, key=key)
         user = self.user_type(self, operation, is_write)
         with self.code.locating_errors(function):
@@ -210,14 +245,45 @@ class WorkloadAdapter(ABC):
         return user
 
     async def _check_read_back(self, written: Mapping[str, str]) -> None:
-        """Raise WorkloadError unless the read-back finds the given writes. Otherwise
-        the audit would blame the target for a mistake in the workload.
+        """Raise WorkloadError unless the read-back finds each of the given writes
+        once, and copes with a key that was never written. Otherwise the audit would
+        blame the target for a mistake in the workload, or miss every loss.
         """
+        stored_keys = await self._wait_for_keys(written)
+        location = self.code.location_of(self.workload.read_back)
+        for key, name in written.items():
+            if (count := stored_keys.count(key)) > 1:
+                raise WorkloadError(
+                    f"{location}: read_back returned the key of one {name} {count} "
+                    "times, although it was not retried. Either the target applied it "
+                    f"{count} times, or read_back must return one key per {name}"
+                )
+        unwritten = secrets.token_hex(KEY_DIGITS // 2)
+        self.keys.append("0x" + unwritten)
+        try:
+            is_invented = unwritten in await self._read_keys()
+        except WorkloadError as error:
+            raise WorkloadError(
+                f"{error}. `keys` also lists writes that failed, so catch RequestError "
+                "and skip a key that is not stored"
+            ) from None
+        if is_invented:
+            raise WorkloadError(
+                f"{location}: read_back returned a key that was never written; return "
+                "only those of `keys` that the target has stored"
+            )
+        writes = [one for one in self.operations.values() if one.kind == WRITE]
+        may_be_exclusive = not self.is_shared and all(w.is_audited for w in writes)
+        self._normal_keys = NormalKeys.learn(
+            stored_keys, self._setup_keys, may_be_exclusive
+        )
+
+    async def _wait_for_keys(self, written: Mapping[str, str]) -> list[str]:
         self.keys = ["0x" + key for key in written]
         for _ in range(READ_BACK_ATTEMPTS):
             stored_keys = await self._read_keys()
             if not (missing := written.keys() - stored_keys):
-                return
+                return stored_keys
             await asyncio.sleep(READ_BACK_PAUSE_S)
         key = min(missing)
         example = f", such as {stored_keys[-1][:KEY_DIGITS]!r}" if stored_keys else ""
@@ -231,7 +297,7 @@ class WorkloadAdapter(ABC):
 
     def shared_state(self) -> dict[str, Any]:
         """Return the adapter's attributes that `join` sets in other load generators."""
-        names = "user_ids", "user_states", "_key_prefix"
+        names = "user_ids", "user_states", "_key_prefix", "_must_write"
         return {name: getattr(self, name) for name in names}
 
     async def join(self, setup: SetupResult, shard: Shard) -> None:
@@ -283,17 +349,41 @@ class WorkloadAdapter(ABC):
         except Exception as error:
             if not self.code.files:
                 raise
-            text = self.code.describe(error, definition.function)
-            answer = AttemptResult(Outcome.FAILED, error=text[:ERROR_TEXT_MAX])
+            answer = self._result_of_exception(error, definition.function)
         else:
             if isinstance(result, AttemptResult):
                 return result
-            if user.final_ns is None:
-                return EMPTY_SUCCESS
-            return AttemptResult(Outcome.OK, final_ns=user.final_ns)
-        if user.writes:  # An earlier request of this attempt had an effect.
+            if (unacknowledged := self._unacknowledged_result(user)) is None:
+                if user.final_ns is None:
+                    return EMPTY_SUCCESS
+                return AttemptResult(Outcome.OK, final_ns=user.final_ns)
+            answer = unacknowledged
+        if user._may_have_written:
             return replace(answer, outcome=Outcome.UNKNOWN)
         return answer
+
+    def _result_of_exception(
+        self, error: Exception, function: Function
+    ) -> AttemptResult:
+        """Return the result of an attempt whose code raised an exception. Only a failed
+        `assert`, which checks a response, counts against the target.
+        """
+        text = self.code.without_folders().describe(error, function)
+        prefix = "" if isinstance(error, AssertionError) else WORKLOAD_ERROR_PREFIX
+        return AttemptResult(Outcome.FAILED, error=(prefix + text)[:ERROR_TEXT_MAX])
+
+    def _unacknowledged_result(self, user: User) -> AttemptResult | None:
+        """Return the result of an audited write that returned although the target
+        acknowledged nothing. As a success, the audit would report it as lost.
+        """
+        name, failed = user.operation.step.operation, user._failed_write
+        if user.writes or name not in self._must_write:
+            return None
+        if user.operation.attempt > 1 and not (failed and failed.retryable):
+            return None  # A retry may find that an earlier attempt was applied.
+        function = self.operations[name].function
+        error = BenchError("an audited @write returned without an acknowledged write")
+        return failed or self._result_of_exception(error, function)
 
     # After the load
 
@@ -302,40 +392,18 @@ class WorkloadAdapter(ABC):
         return Audit.from_keys(await self.stored_keys())
 
     async def stored_keys(self) -> list[str]:
-        """Return the read-back's keys, without those that this trial did not plan."""
+        """Return the read-back's keys, without those that are not this trial's."""
         planned = {key[2:] for key in self.keys}
         try:
-            return [key for key in await self._read_keys() if key in planned]
+            return self._normal_keys.trial_keys(await self._read_keys(), planned)
         except WorkloadError as error:
             # The read-back worked before the load, so the target is the likely cause.
             raise BenchError(str(error)) from None
 
     async def _read_keys(self) -> list[str]:
         with self.code.locating_errors(self.workload.read_back):
-            return _normalize_keys(await self.workload.read_back(self.target()))
+            return normalize_keys(await self.workload.read_back(self.target()))
 
     def observations(self) -> list[dict[str, Any]]:
         """Return extra data collected during the load."""
         return []
-
-
-def _normalize_keys(keys: object) -> list[str]:
-    """Return a read-back's keys as lower-case hex without `0x`."""
-    if isinstance(keys, set | frozenset | Mapping | str | bytes) or not isinstance(
-        keys, Iterable
-    ):
-        raise BenchError(
-            "return a list of keys, in which a write that was applied twice appears "
-            f"twice; this is a {type(keys).__name__}"
-        )
-    return [_key_to_hex(key) for key in keys]
-
-
-def _key_to_hex(key: object) -> str:
-    if isinstance(key, str):
-        return key.lower().removeprefix("0x")
-    if isinstance(key, bytes | bytearray | memoryview):
-        return key.hex().removeprefix("0x")
-    if isinstance(key, int):
-        return f"{key:0{KEY_DIGITS}x}"
-    raise BenchError(f"a key is a str, bytes or int, not a {type(key).__name__}")

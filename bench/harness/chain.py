@@ -2,8 +2,8 @@
 
 The account `owner` deploys contracts. Every user has an account of its own, which is
 funded for its planned writes. The gas limit of each contract function is estimated
-once, before the load if possible. Transactions are encoded and signed during the load,
-so their latency includes that work.
+before the load if possible, and again for a call with longer arguments. Transactions
+are encoded and signed during the load, so their latency includes that work.
 """
 
 import asyncio
@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.bench.clients.chain import ChainClient, ViewCall
+from chandlery.bench.clients.funds import ether
 from chandlery.bench.clients.interface import (
     AttemptResult,
     ProgressCallback,
@@ -46,6 +47,7 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.adapter import NO_CODE, User, WorkloadAdapter
 from chandlery.bench.harness.definition import Workload
 from chandlery.bench.harness.mistakes import UserCode
+from chandlery.bench.progress import Terminal
 from chandlery.bench.results.samples import Audit, Outcome
 from chandlery.bench.workload.contracts import (
     Contract,
@@ -63,6 +65,12 @@ from chandlery.common.ethereum.keccak import keccak256
 GAS_FACTOR, GAS_RESERVE = 1.5, 60_000
 """A gas limit is this multiple of the estimate, plus the reserve. Later calls can cost
 more than the estimated one, such as when they write a storage slot for the first time.
+"""
+LONGER_CALL_FACTOR = 1.25
+"""A call is estimated again if its data is this much longer than any before."""
+OUT_OF_GAS_SHARE = 0.9
+"""A failed transaction that used this share of its limit ran out of gas. Each level of
+nested calls keeps 1/64 of the remaining gas (EIP-150).
 """
 SLOTS_PER_SESSION = 1 << 20  # more than any session has steps
 ERROR_TEXT_MAX = 120
@@ -180,6 +188,7 @@ class ChainUser(User):
 
     _adapter: "ChainWorkloadAdapter"
     _transactions = 0
+    _reverted_gas = 0
 
     @property
     def id(self) -> str:
@@ -196,8 +205,16 @@ class ChainUser(User):
         _check_is_call(call)
         transaction = await self._adapter.with_gas_limit(self, call, value, gas)
         try:
-            final = await self.send(lambda session, slot: transaction)
+            with self._tracking_write():
+                final = await self.send(lambda session, slot: transaction)
         except RequestError as error:
+            if "insufficient funds" in str(error):
+                raise _out_of_funds(call) from None
+            if self._reverted_gas >= OUT_OF_GAS_SHARE * transaction.gas:
+                raise BenchError(
+                    f"{call.name} used up its {transaction.gas:,} gas; pass a higher "
+                    "gas= to transact()"
+                ) from None
             raise RequestError(error.answer, f"{call.name}: {error}") from None
         return Receipt(final.block, final.logs)
 
@@ -218,10 +235,11 @@ class ChainUser(User):
             raise BenchError("a @read cannot send a transaction; mark it with @write")
         self.requests += 1
         slot = self.operation.position + self._transactions * SLOTS_PER_SESSION
-        self._transactions += 1
+        self._transactions, self._reverted_gas = self._transactions + 1, 0
         final = await self._adapter.client.transact(self.operation, slot, make_call)
         self.final_ns = final.final_ns
         if not final.succeeded:
+            self._reverted_gas = final.gas_used
             reverted = AttemptResult(
                 Outcome.FAILED, error="reverted", final_ns=final.final_ns
             )
@@ -242,6 +260,10 @@ class ChainUser(User):
                     AttemptResult(Outcome.FAILED, retryable=True, error=error)
                 )
         return results
+
+
+def _out_of_funds(call: ContractCall) -> BenchError:
+    return BenchError(f"the user cannot pay for {call.name}; raise wei_per_write")
 
 
 def _check_is_call(call: object) -> None:
@@ -307,6 +329,7 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         self.client = client
         self.reads = client.reads
         self.seed = seed
+        self.is_shared = seed is not None
         self.fees = Fees(0, 0, None)
         self.first_block = 0
         self.trusted_nodes = client.all_nodes
@@ -314,8 +337,11 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         self._owner = owner
         self._balance_min_wei = USER_BALANCE_WEI if seed is None else 0
         self._gas_limits: dict[bytes, int] = {}
+        self._estimated_lengths: dict[bytes, int] = {}
         self._setup_needs_wei: Counter[tuple[str, int]] = Counter()
         """The wei that each operation of each user has needed during the setup."""
+        self._paid_wei: Counter[str] = Counter()
+        """The wei that each operation sent to contracts during the setup."""
         self._funding_lock = asyncio.Lock()
         self._progress: ProgressCallback = lambda text: None
 
@@ -388,10 +414,20 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         )
         is_setup = user.operation.session.number < 0
         if is_setup and value:
+            self._paid_wei[user.operation.step.operation] += value
             await self._fund_setup(user, value)  # The estimate needs the value.
-        if not gas and (is_setup or function not in self._gas_limits):
-            limit = await self._estimate_gas(user, call, transaction, is_setup)
-            self._gas_limits[function] = max(limit, self._gas_limits.get(function, 0))
+        length = self._estimated_lengths.get(function, 0)
+        if not gas and (is_setup or len(call.data) > LONGER_CALL_FACTOR * length):
+            try:
+                limit = await self._estimate_gas(user, call, transaction, is_setup)
+            except RequestError:
+                # The node may lag, or this is a retry of a call that has been applied.
+                if is_setup or not length:
+                    raise
+            else:
+                limits, lengths = self._gas_limits, self._estimated_lengths
+                limits[function] = max(limit, limits.get(function, 0))
+                lengths[function] = max(len(call.data), lengths.get(function, 0))
         transaction = TransactionCall(
             call.to, value, call.data, gas or self._gas_limits[function]
         )
@@ -414,7 +450,14 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         try:
             used = await estimate_gas(self.client.all_nodes, account, transaction)
         except RpcRefusal as refusal:
+            if "insufficient funds" in str(refusal).lower():
+                raise _out_of_funds(call) from None
             raise _refusal_error(refusal, call.name, call.abi) from None
+        except BenchError as error:  # No node responds.
+            text = str(error)[:ERROR_TEXT_MAX]
+            raise RequestError(
+                AttemptResult(Outcome.FAILED, True, error=text)
+            ) from None
         return int(GAS_FACTOR * used) + GAS_RESERVE
 
     async def _fund_setup(self, user: ChainUser, wei: int) -> None:
@@ -441,6 +484,7 @@ class ChainWorkloadAdapter(WorkloadAdapter):
             "seed": self.seed,
             "fees": self.fees,
             "_gas_limits": self._gas_limits,
+            "_estimated_lengths": self._estimated_lengths,
         }
         return super().shared_state() | chain_state
 
@@ -459,6 +503,13 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         for session in plan:
             for step in session.steps:
                 needs[accounts[session.customer]] += costs.get(step.operation, 0)
+        paid = sum(self._paid_wei[step.operation] for s in plan for step in s.steps)
+        if paid and self.is_shared:
+            say = progress.print_line if isinstance(progress, Terminal) else progress
+            say(
+                f"funds: the planned writes pay about {ether(paid)} into contracts, "
+                "which is not returned"
+            )
         await self._fund_accounts(dict(needs))
 
     async def provision(

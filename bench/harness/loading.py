@@ -4,6 +4,7 @@ The file may import modules that lie next to it. A load generator in another pro
 gets the bytes of all these files, because it may run on another machine.
 """
 
+import ast
 import hashlib
 import inspect
 import shlex
@@ -24,7 +25,11 @@ from chandlery.bench.harness.definition import (
     overrides_hook,
 )
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
-from chandlery.bench.harness.service import ServiceWorkload
+from chandlery.bench.harness.service import (
+    HEADERS_RULE,
+    ServiceWorkload,
+    are_valid_headers,
+)
 from chandlery.bench.workload.profile import (
     READ,
     WRITE,
@@ -36,6 +41,8 @@ from chandlery.common.documents import decode_text, read_bytes
 
 MODULE_NAME = "_chandlery_workload"
 SOURCE_BYTES_MAX = 4 << 20
+CONTRACT_FOLDERS = ("", "contracts", "src")
+CONTRACT_SUFFIXES = (".json", ".abi", ".vy", ".sol")
 HOOKS = ("setup", "setup_user", "read_back")
 SETTINGS: dict[str, tuple[str, Callable[[Any], bool]]] = {
     "noun": ("a string", lambda value: isinstance(value, str)),
@@ -45,13 +52,7 @@ SETTINGS: dict[str, tuple[str, Callable[[Any], bool]]] = {
         "a whole number",
         lambda value: type(value) is int and value >= 0,
     ),
-    "headers": (
-        "a dictionary of strings",
-        lambda value: (
-            isinstance(value, Mapping)
-            and all(isinstance(text, str) for text in (*value, *value.values()))
-        ),
-    ),
+    "headers": (HEADERS_RULE, are_valid_headers),
 }
 """What each class attribute of a workload must be, and the test for that."""
 W = TypeVar("W", bound=Workload[Any, Any])
@@ -115,7 +116,7 @@ def load_workload(path: Path) -> WorkloadFile:
     if chain is not None and service is not None:
         _check_same_operations(chain, service, code)
     profile = _build_profile(classes, source)
-    served = _service_files(service, path.parent)
+    served = _service_files(service, path.parent) | _contract_files(text, path.parent)
     profile = replace(profile, digests=_source_digests({**files, **served}))
     return WorkloadFile(source, profile, chain, service)
 
@@ -171,6 +172,33 @@ def _service_files(
             if word.endswith(".py") and (folder / word).is_file()
         }
     return {}
+
+
+def _contract_files(text: str, folder: Path) -> dict[str, bytes]:
+    """Return the contract files in `folder` that the workload's calls of `deploy` and
+    `contract` name with a string literal.
+    """
+    names = [
+        argument.value.partition(":")[0]
+        for call in ast.walk(ast.parse(text))
+        if isinstance(call, ast.Call)
+        and getattr(call.func, "attr", "") in ("deploy", "contract")
+        for argument in [*call.args, *(keyword.value for keyword in call.keywords)]
+        if isinstance(argument, ast.Constant) and isinstance(argument.value, str)
+    ]
+    candidates = [name for name in names if name.endswith(CONTRACT_SUFFIXES)] + [
+        Path(inside, name + suffix).as_posix()
+        for name in names
+        if name.isidentifier()
+        for inside in CONTRACT_FOLDERS
+        for suffix in CONTRACT_SUFFIXES
+    ]
+    files = {}
+    for name in candidates:
+        with suppress(OSError):  # The setup reports a contract that cannot be read.
+            if not Path(name).is_absolute():
+                files[name] = (folder / name).read_bytes()
+    return files
 
 
 # Executing the file

@@ -9,7 +9,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -34,6 +34,19 @@ class UserCode:
     """
 
     files: Sequence[Path] = ()
+    secrets: Sequence[str] = field(default=(), repr=False)
+    """Texts that no message may contain."""
+    shows_folders: bool = True
+
+    def without_folders(self) -> "UserCode":
+        """Return a copy that names only files, for messages that are published."""
+        return replace(self, shows_folders=False)
+
+    def redact(self, text: str) -> str:
+        """Return the text without the secrets."""
+        for secret in self.secrets:
+            text = text.replace(secret, "***")
+        return text
 
     def contains(self, filename: str) -> bool:
         """Return whether a code object's file is one of the user's."""
@@ -47,7 +60,8 @@ class UserCode:
         display_path = (
             path.relative_to(working_dir) if path.is_relative_to(working_dir) else path
         )
-        return f"{display_path}:{line}" if line else str(display_path)
+        shown = str(display_path) if self.shows_folders else path.name
+        return f"{shown}:{line}" if line else shown
 
     def location_of(self, definition: Any) -> str:
         """Return the place at which a function or class is defined, or else the main
@@ -82,7 +96,7 @@ class UserCode:
                 getattr(function, "__name__", "<"),
             )
         function_text = "" if name.startswith("<") else f" in {name}:"
-        return f"{location}:{function_text} {_message_of(error)}"
+        return f"{location}:{function_text} {_message_of(error, self.redact)}"
 
     def _user_frames(self, error: BaseException | None) -> list[traceback.FrameSummary]:
         frames = traceback.extract_tb(error.__traceback__) if error else []
@@ -161,8 +175,8 @@ def _is_blocking(function: Callable[..., Any]) -> bool:
     return function in (time.sleep, os.system, os.waitpid)
 
 
-def _message_of(error: BaseException) -> str:
-    text = redact_urls_in_text(str(error))[:MESSAGE_LENGTH_MAX]
+def _message_of(error: BaseException, redact: Callable[[str], str]) -> str:
+    text = redact_urls_in_text(redact(str(error)))[:MESSAGE_LENGTH_MAX]
     if isinstance(error, BenchError):
         return text
     if isinstance(error, TimeoutError) and not text:

@@ -7,6 +7,7 @@ then retried with the same idempotency key.
 
 import asyncio
 import random
+import re
 import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
@@ -31,6 +32,7 @@ from chandlery.bench.harness.adapter import (
     WorkloadAdapter,
 )
 from chandlery.bench.harness.definition import Workload
+from chandlery.bench.harness.keys import PART_SUFFIX
 from chandlery.bench.harness.mistakes import UserCode
 from chandlery.bench.results.samples import Outcome
 
@@ -39,8 +41,24 @@ SAFE_METHODS = ("GET", "OPTIONS")
 RETRIED_STATUSES = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
 URL_CHARACTERS = "%/?&=:@!$'()*+,;[]~"
 BODY_TEXT_MAX = 200
+HEADER_NAME = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+")
+HEADER_VALUE = re.compile(r"[\t\x20-\x7e]*")
+SECRET_HEADER = re.compile("auth|key|token|secret|cookie|password", re.IGNORECASE)
+SECRET_LENGTH_MIN = 8
+HEADERS_RULE = "a dictionary of ASCII strings without line breaks"
 Headers = Mapping[str, str] | None
 Params = Mapping[str, Any] | None
+
+
+def are_valid_headers(headers: object) -> bool:
+    """Return whether both HTTP transports can send these headers unchanged."""
+    return isinstance(headers, Mapping) and all(
+        isinstance(name, str)
+        and isinstance(value, str)
+        and HEADER_NAME.fullmatch(name)
+        and HEADER_VALUE.fullmatch(value)
+        for name, value in headers.items()
+    )
 
 
 class Requests(ABC):
@@ -48,7 +66,8 @@ class Requests(ABC):
     `params` is the query string.
 
     Each method returns the response's JSON, or None if the body is not JSON. It raises
-    RequestError unless the status is 2xx.
+    RequestError unless the status is 2xx. Redirects are not followed, and cookies are
+    not kept.
     """
 
     @abstractmethod
@@ -71,6 +90,8 @@ class Requests(ABC):
             raise ValueError("a path starts with a slash; --target names the server")
         if method.upper() == "HEAD":
             raise ValueError("HEAD is not supported; use GET")
+        if headers and not are_valid_headers(headers):
+            raise ValueError(f"headers must be {HEADERS_RULE}")
         path = quote(path, URL_CHARACTERS)
         if params:
             path += ("&" if "?" in path else "?") + urlencode(params, doseq=True)
@@ -117,12 +138,13 @@ class Service(Requests):
                 reply = await client.request(0, 1, method, path, json, headers)
         except RequestFailed as failure:
             raise RequestError(failure.answer(method not in SAFE_METHODS)) from None
-        return _checked_body(reply, method, path, method not in SAFE_METHODS)
+        code = self._adapter.code
+        return _checked_body(reply, method, path, method not in SAFE_METHODS, code)
 
 
 class ServiceUser(User, Requests):
     """A simulated user of the service. The requests of a write carry `key` in the
-    header `Idempotency-Key`, with `-2`, `-3` and so on after the first one.
+    header `Idempotency-Key`, with `-part2`, `-part3` and so on after the first one.
     """
 
     _adapter: "ServiceWorkloadAdapter"
@@ -151,12 +173,20 @@ class ServiceUser(User, Requests):
     async def _exchange(
         self, method: str, path: str, json: object, headers: Headers
     ) -> Any:
-        is_change = self._is_write and method not in SAFE_METHODS
-        if is_change and IDEMPOTENCY_HEADER.lower() not in map(
-            str.lower, headers or ()
-        ):
-            key = f"{self.key}-{self.writes + 1}" if self.writes else self.key
+        if not self._is_write or method in SAFE_METHODS:
+            return await self._fetch(method, path, json, headers, is_change=False)
+        if IDEMPOTENCY_HEADER.lower() not in map(str.lower, headers or ()):
+            earlier = self.writes + self._writes_in_flight
+            key = f"{self.key}{PART_SUFFIX}{earlier + 1}" if earlier else self.key
             headers = {IDEMPOTENCY_HEADER: key, **(headers or {})}
+        with self._tracking_write():
+            body = await self._fetch(method, path, json, headers, is_change=True)
+        self.writes += 1
+        return body
+
+    async def _fetch(
+        self, method: str, path: str, json: object, headers: Headers, is_change: bool
+    ) -> Any:
         try:
             reply = await self.send(method, path, json, headers)
         except RequestError as error:
@@ -168,12 +198,12 @@ class ServiceUser(User, Requests):
         if wait_s := reply.retry_after_s:
             # The jitter keeps users from retrying at the same moment.
             await asyncio.sleep(wait_s * random.uniform(1, 2))
-        body = _checked_body(reply, method, path, self._is_write)
-        self.writes += is_change
-        return body
+        return _checked_body(reply, method, path, self._is_write, self._adapter.code)
 
 
-def _checked_body(reply: JsonResponse, method: str, path: str, is_write: bool) -> Any:
+def _checked_body(
+    reply: JsonResponse, method: str, path: str, is_write: bool, code: UserCode
+) -> Any:
     status = reply.status
     if status < 300:
         return reply.body
@@ -186,7 +216,7 @@ def _checked_body(reply: JsonResponse, method: str, path: str, is_write: bool) -
     )
     text = f"{method} {path.partition('?')[0]} returned HTTP status {status}"
     if reply.body is not None:
-        text += f": {orjson.dumps(reply.body).decode()[:BODY_TEXT_MAX]}"
+        text += f": {code.redact(orjson.dumps(reply.body).decode())[:BODY_TEXT_MAX]}"
     raise RequestError(answer, text, status)
 
 
@@ -213,7 +243,14 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
     def __init__(
         self, workload: ServiceWorkload, client: ServiceClient, code: UserCode = NO_CODE
     ) -> None:
-        super().__init__(workload, code)
+        credentials = [
+            word
+            for name, value in workload.headers.items()
+            if SECRET_HEADER.search(name)
+            for word in value.split()
+            if len(word) >= SECRET_LENGTH_MIN
+        ]
+        super().__init__(workload, replace(code, secrets=credentials))
         self.client = client
 
     async def open(self) -> None:

@@ -38,8 +38,11 @@ def make_adapter(
         raise BenchError(f"{workload.source.path.name} defines no ServiceWorkload")
     service_workload = workload.service()
     headers = {**service_workload.headers, **_access_headers(folder)}
+    # A redirect could take the headers to another host, and all users would share the
+    # cookies of one.
+    health_path = service_workload.health_path
     service = ServiceClient(
-        descriptor, client, headers, asks_first, service_workload.health_path
+        descriptor, client, headers, asks_first, health_path, is_plain=True
     )
     return ServiceWorkloadAdapter(service_workload, service, workload.code)
 

@@ -34,6 +34,7 @@ from chandlery.bench.results.document import (
     format_seconds,
     number_cell,
 )
+from chandlery.bench.results.samples import WORKLOAD_ERROR_PREFIX
 
 GENERATOR_PREFIX = "load generator: "
 
@@ -79,7 +80,8 @@ def failed_operations_section(result: RunResult) -> Section:
 
 
 def _failure_reason_text(failure: FailureCount) -> str:
-    return GENERATOR_PREFIX * failure.is_own + failure.reason
+    is_named = failure.reason.startswith(WORKLOAD_ERROR_PREFIX)
+    return GENERATOR_PREFIX * (failure.is_own and not is_named) + failure.reason
 
 
 def failures_section(result: RunResult) -> Section:

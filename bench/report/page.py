@@ -274,6 +274,8 @@ def publish(result: RunResult, folder: Path) -> Path:
         save_results(result, folder)
     if not result.is_abridged:
         write_json(folder / FIGURES_FILE, medians_as_json(result))
+    if folder.resolve() != result.folder.resolve():
+        _remove_workload_path(folder, result.workload.file)
     published = read_run(RunFolder.open(folder))
     for name in PUBLISHED_SVGS if had_page else ():
         (folder / name).unlink(missing_ok=True)
@@ -282,6 +284,23 @@ def publish(result: RunResult, folder: Path) -> Path:
     page = folder / "README.md"
     page.write_text(markdown_report(published), encoding="utf-8")
     return page
+
+
+def _remove_workload_path(folder: Path, file: str) -> None:
+    """Shorten the workload's path in the published data files to the file's name."""
+    if not file:
+        return
+    for name in (MANIFEST_FILE, "scenario.toml", FIGURES_FILE, RESULTS_FILE):
+        if not (folder / name).is_file():
+            continue
+        text = (folder / name).read_text(encoding="utf-8")
+        for is_ascii in (True, False):
+            old, new = (
+                json.dumps(path, ensure_ascii=is_ascii)[1:-1]
+                for path in (file, Path(file).name)
+            )
+            text = text.replace(old, new)
+        (folder / name).write_text(text, encoding="utf-8")
 
 
 def markdown_report(result: RunResult, shared: Collection[str] = ()) -> str:

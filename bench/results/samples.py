@@ -16,6 +16,8 @@ NS_PER_S = 1_000_000_000
 NS_PER_MS = 1_000_000
 # The error text of a request that was cancelled because the run was stopped.
 INTERRUPTED = "interrupted"
+WORKLOAD_ERROR_PREFIX = "workload: "
+"""Starts the error text of an attempt that failed because of the workload's code."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -245,6 +245,8 @@ class RunTimeEstimator:
     """An estimator of run time that learns each target's overhead per trial."""
 
     overheads_s: dict[str, list[float]] = field(default_factory=dict)
+    probes_s: dict[str, list[float]] = field(default_factory=dict)
+    """The duration of each target's probes so far, including their setup."""
 
     def record_trial(self, target: str, load_s: float, seconds: float) -> None:
         """Record that a trial with `load_s` seconds of load took `seconds` in total."""
@@ -255,12 +257,14 @@ class RunTimeEstimator:
         overheads = self.overheads_s.get(target)
         return load_s + (mean(overheads) if overheads else TRIAL_OVERHEAD_S)
 
-    def expected_sweep_s(self, scenario: Scenario) -> float:
-        """Estimate the seconds of one target's load sweep; 0 if there is no sweep."""
+    def expected_sweep_s(self, scenario: Scenario, target: str = "") -> float:
+        """Estimate the remaining seconds of a target's load sweep, or return 0."""
         if (sweep := scenario.knee) is None:
             return 0.0
         probe = probe_scenario(scenario, sweep.start_sessions_per_s)
         probes = min(PROBES_EXPECTED, sweep.probes_max) + sweep.repeats // 2
+        if measured_s := self.probes_s.get(target):
+            return max(1, probes - len(measured_s)) * mean(measured_s)
         start_s = 0.0 if sweep.after_trial else TRIAL_OVERHEAD_S / 2
         return start_s + probes * (probe.phases.load_s + DRAIN_S)
 
@@ -677,9 +681,13 @@ class Campaign:
             self._scenario, int(self._manifest["seed"]), running, folder
         )
         base_plan = replace(base_plan, limiter=limiter)
+        name, began_s = state.spec.name, time.monotonic()
         async with self._guarded_measurement(base_plan.folder):
             probe = await run_probe(base_plan, rate, state.last_probe)
         state.probes.append(probe)
+        seconds = time.monotonic() - began_s
+        self._time_estimator.probes_s.setdefault(name, []).append(seconds)
+        self._show_time_estimate(f"{name}, load sweep", self._remaining_s())
         self._terminal.show_status(probe.outcome_text)
 
     # The trials
@@ -882,11 +890,11 @@ class Campaign:
             if not self._targets[cell.target].attempts.get(cell.key)
             and not self._targets[cell.target].is_abandoned
         )
-        unswept = sum(
-            name not in self._swept_targets and not state.is_abandoned
+        return left_s + sum(
+            self._time_estimator.expected_sweep_s(self._scenario, name)
             for name, state in self._targets.items()
+            if name not in self._swept_targets and not state.is_abandoned
         )
-        return left_s + unswept * self._time_estimator.expected_sweep_s(self._scenario)
 
     def _expected_trial_s(self, cell: PlannedTrial) -> float:
         load_s = cell.scenario(self._scenario).phases.load_s

@@ -70,6 +70,12 @@ class NotesService:
             return web.json_response({"topic": f"topic-{self.topics}"})
         if request.path == "/count":
             return web.json_response(len(self.notes))
+        if request.path == "/moved":
+            return web.Response(status=307, headers={"Location": "/count"})
+        if (key := request.path.removeprefix("/notes/")) in (
+            note["key"] for note in self.notes
+        ):
+            return web.json_response(key)
         if request.path != "/notes":
             return web.json_response({"error": "no such route"}, status=404)
         if request.method == "GET":

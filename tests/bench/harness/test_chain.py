@@ -42,6 +42,19 @@ def deposit(key: bytes32):
     assert self.is_member[msg.sender] and self.is_ready[msg.sender], "not announced"
     self.is_ready[msg.sender] = False
     log Deposited(key=key)
+
+memo: Bytes[1000]
+
+@external
+def note(text: Bytes[1000]):
+    self.memo = text
+
+cells: HashMap[uint256, uint256]
+
+@external
+def fill(count: uint256):
+    for i: uint256 in range(count, bound=100):
+        self.cells[i] = 1
 """
 WORKLOAD = """\
 from chandlery.workload import ChainWorkload, read, write
@@ -91,7 +104,9 @@ async def check_deposits(running: RunningTarget, folder: Path) -> None:
     """Set up in one client, and send each deposit twice from another one."""
     async with opened(running, folder, WORKLOAD) as first:
         setup = await first.setup(4, print)
-        await first.announce(PLAN, print)
+        lines: list[str] = []
+        await first.announce(PLAN, lines.append)
+        assert "pay about 0.003 ether" in lines[0]
         keys = []
         async with opened(running, folder, WORKLOAD) as second:
             await second.join(setup, Shard(1, 2))
@@ -104,6 +119,27 @@ async def check_deposits(running: RunningTarget, folder: Path) -> None:
                     assert answer.outcome == "ok", answer
                 keys.append(operation.key)
         assert [fact.reference for fact in (await first.audit()).orders] == keys
+
+
+async def check_costlier_calls(running: RunningTarget, folder: Path) -> None:
+    """Send calls that cost more for user 3 than they did for user 0 in the setup."""
+    for call, cause in (
+        ('note(b"x" * 300 * user.number))', None),
+        ("fill(30 * user.number))", "fill used up"),
+        ("deposit(user.key), value=10**18 * user.number)", "wei_per_write"),
+    ):
+        text = WORKLOAD.partition("        receipt =")[0]
+        text += f"        await user.transact(self.vault.{call}\n"
+        async with opened(running, folder, text) as adapter:
+            await adapter.setup(4, print)
+            await adapter.announce(PLAN, print)
+            operation = Operation(PLAN[0], 0, PLAN[0].steps[0], None, attempt=1)
+            error = (await adapter.perform(operation)).error
+        if cause is None:
+            assert error is None
+        else:
+            assert f"workload: workload.py:{line_of(text, call)}:" in str(error)
+            assert cause in str(error)
 
 
 async def test_retried_writes_apply_once_and_a_revert_names_its_line(
@@ -119,6 +155,7 @@ async def test_retried_writes_apply_once_and_a_revert_names_its_line(
         funds = {"seed": "a test", "accounts": 4}
         (running.folder / "funds.json").write_text(json.dumps(funds))
         await check_deposits(running, folder)
+        await check_costlier_calls(running, folder)
 
         text = WORKLOAD.replace("await user.transact(self.vault.announce())", "")
         line = line_of(text, "receipt =")

@@ -13,7 +13,11 @@ from chandlery.bench.commands.workload_options import (
     stored_workload,
 )
 from chandlery.bench.errors import BenchError
-from chandlery.bench.harness.loading import load_workload, load_workload_copy
+from chandlery.bench.harness.loading import (
+    changed_files,
+    load_workload,
+    load_workload_copy,
+)
 from chandlery.bench.workload.reading import (
     find_scenario,
     load_scenario,
@@ -208,3 +212,17 @@ def test_stored_run_needs_the_same_service_command(tmp_path: Path) -> None:
 def test_stored_run_of_the_shop_refuses_a_workload(tmp_path: Path) -> None:
     with pytest.raises(BenchError, match="leave out --workload"):
         stored_workload(SHOP, {}, tmp_path, WorkloadOptions(saved(tmp_path)), print)
+
+
+@pytest.mark.parametrize(
+    ("name", "file"), [("Token.json", "Token.json"), ("Token", "contracts/Token.vy")]
+)
+def test_changed_contract_counts_as_a_changed_file(
+    tmp_path: Path, name: str, file: str
+) -> None:
+    contract = saved((tmp_path / file).parent, "", Path(file).name)
+    path = saved(tmp_path, NOTES + f"def unused(chain): chain.deploy({name!r})\n")
+    profile = load_workload(path).profile
+    assert changed_files(profile, path) == []
+    contract.write_text("changed")
+    assert changed_files(profile, path) == [contract]

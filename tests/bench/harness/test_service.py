@@ -30,6 +30,9 @@ PLAN = [
     for n in range(3)
 ]
 COUNT = 'await user.get("/count")'
+POST = 'await user.post("/notes", json={**note, "topic": self.topic})'
+READ_BACK = '[note["key"] for note in await service.get("/notes")]'
+LOOK_UP = 'await service.get(f"/notes/{key}")'
 
 
 @pytest.fixture
@@ -149,6 +152,11 @@ async def test_failure_after_an_acknowledged_request_is_unknown(
         ('note["key"] for', "note for", "async def read_back", "not a dict"),
         ('[note["key"] for note in await service.get("/notes")]', "set()",
          "async def read_back", "applied twice"),
+        (READ_BACK, f"{READ_BACK} * 2", "async def read_back", "2 times"),
+        (READ_BACK, "service.keys", "async def read_back", "never written"),
+        (READ_BACK, f"[{LOOK_UP} for key in service.keys]", "", "404.*catch"),
+        (COUNT, 'await user.get("/count", headers={"a": "b\\n"})', "", "line breaks"),
+        ('"/count"', '"/moved"', "", "status 307"),
         ('["topic"]\n', '["topic"]; self.f = lambda: 1\n', "async def setup", "self.f"),
     ],
 )  # fmt: skip
@@ -163,6 +171,98 @@ async def test_mistake_is_found_before_the_load_with_its_line(
         async with ready(service, tmp_path, text):
             pass
     assert f"workload.py:{line_of(text, at or new)}:" in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("also_stored", "expected"),
+    [
+        (["{key}-2"], ["{key}", "{key}"]),
+        (["{key}-part2"], ["{key}"]),
+        (["{key}-part2", "{key}-part2"], ["{key}", "{key}"]),
+        (["new"], ["{key}", "new"]),
+    ],
+)
+async def test_audit_shows_a_write_that_was_stored_again_under_another_key(
+    service: NotesService, tmp_path: Path, also_stored: list[str], expected: list[str]
+) -> None:
+    async with ready(service, tmp_path) as adapter:
+        await adapter.perform(operation := attempt(0))
+        service.notes += [{"key": key.format(key=operation.key)} for key in also_stored]
+        audit = await adapter.audit()
+    keys = [key.format(key=operation.key) for key in expected]
+    assert [fact.reference for fact in audit.orders] == keys
+
+
+async def test_audit_ignores_the_keys_of_a_services_other_clients(
+    service: NotesService, tmp_path: Path
+) -> None:
+    service.notes.append({"key": "before"})
+    async with ready(service, tmp_path) as adapter:
+        service.notes.append({"key": "during"})
+        assert (await adapter.audit()).orders == ()
+
+
+async def test_read_back_that_looks_keys_up_finds_only_the_stored_ones(
+    service: NotesService, tmp_path: Path
+) -> None:
+    text = NOTES.replace(
+        READ_BACK, "[k for k in service.keys if await has(service, k)]"
+    )
+    text += (
+        "from chandlery.workload import RequestError\n"
+        "async def has(service, key):\n"
+        f"    try: return {LOOK_UP}\n"
+        "    except RequestError as error: assert error.status == 404\n"
+    )
+    async with ready(service, tmp_path, text) as adapter:
+        await adapter.perform(operation := attempt(0))
+        audit = await adapter.audit()
+    assert [fact.reference for fact in audit.orders] == [operation.key]
+
+
+@pytest.mark.parametrize(
+    ("status", "count", "outcome"),
+    [(409, 1, "failed"), (409, 2, "ok"), (503, 1, "unknown"), (503, 2, "unknown")],
+)
+async def test_write_whose_error_the_workload_catches_is_not_acknowledged(
+    service: NotesService, tmp_path: Path, status: int, count: int, outcome: str
+) -> None:
+    text = NOTES.replace(POST, f"with suppress(Exception): {POST}")
+    text += "from contextlib import suppress\n"
+    async with ready(service, tmp_path, text) as adapter:
+        service.statuses = [(status, False)]
+        assert (await adapter.perform(attempt(0, count))).outcome == outcome
+
+
+async def test_concurrent_requests_of_a_write_get_different_keys(
+    service: NotesService, tmp_path: Path
+) -> None:
+    both = 'await gather(*(user.post("/notes", json=n) for n in (note, {"key": ""})))'
+    text = NOTES.replace(POST, both) + "from asyncio import gather\n"
+    async with ready(service, tmp_path, text) as adapter:
+        await adapter.perform(operation := attempt(0))
+    key = "0x" + operation.key
+    assert {header for header, _ in service.requests} == {key, f"{key}-part2"}
+
+
+@pytest.mark.parametrize(
+    ("statement", "start"),
+    [
+        ("int(self.headers['Authorization'])", "workload: workload.py:{line}: "),
+        ("return", "workload: workload.py:"),
+        ("assert False", "workload.py:{line}: "),
+    ],
+)
+async def test_mistake_during_the_load_names_its_line_without_folders_or_secrets(
+    service: NotesService, tmp_path: Path, statement: str, start: str
+) -> None:
+    text = NOTES.replace(POST, f"if user.number: {statement}\n        {POST}")
+    text += "Notes.headers = {'Authorization': 'Bearer a-long-token'}\n"
+    async with ready(service, tmp_path, text) as adapter:
+        answer = await adapter.perform(attempt(1))
+    assert answer.outcome == "failed"
+    assert str(answer.error).startswith(start.format(line=line_of(text, "if user.n")))
+    assert "a-long-token" not in str(answer.error)
 
 
 async def test_other_generator_gets_what_the_setup_stored(

@@ -282,6 +282,14 @@ def test_a_published_run_keeps_operations_named_like_stored_keys(
     assert summary_lines(published) == summary_lines(result)
 
 
+def test_a_published_run_does_not_contain_the_workloads_folder(tmp_path: Path) -> None:
+    workload = replace(TOKENS, file="/home/zoë/private/workload.py")
+    publish(analyse_run(stored_run(tmp_path, workload)), tmp_path / "page")
+    for file in (tmp_path / "page").iterdir():
+        assert "/private/" not in file.read_text(encoding="utf-8"), file
+    assert read_run(RunFolder.open(tmp_path / "page")).workload.file == "workload.py"
+
+
 def test_commands_on_a_stored_run_do_not_execute_its_workload(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -1,0 +1,45 @@
+"""Tests of trials and probes in which a workload's own code failed."""
+
+from dataclasses import replace
+
+from chandlery.bench.analysis.sweep import capacity_from_probes, judge_probe
+from chandlery.bench.analysis.trial import analyse_trial
+from chandlery.bench.results.history import RawTrial
+from chandlery.bench.results.samples import Attempt
+from chandlery.bench.workload.reading import find_scenario, load_scenario
+from tests.bench.made_run import ORDERS_PER_S, SCENARIO, record
+
+FACTS = {"seed": 1, "sessions_per_s": 20.0, "load": {"sessions": 600, "dropped": 0}}
+ERROR = "workload.py:42: in add_note: KeyError: 'payload'"
+
+
+def samples(error: str) -> RawTrial:
+    """Return a trial in which every tenth operation ended with the error."""
+    records = [record(number, 10) for number in range(60 * ORDERS_PER_S)]
+    attempts = (Attempt(0, 1, "failed", error),)
+    records[::10] = [
+        replace(one, outcome="failed", attempts=attempts) for one in records[::10]
+    ]
+    return RawTrial(records, [], [], [], [], None, FACTS)
+
+
+def test_errors_in_the_workload_invalidate_a_trial_and_name_their_line() -> None:
+    trial = analyse_trial(samples(f"workload: {ERROR}"), SCENARIO, 1)
+    [failed] = [gate for gate in trial.gates if not gate.passes]
+    assert ERROR in failed.sentence
+    assert trial.objective.held is not False
+
+
+def test_failed_assertions_count_against_the_target_and_name_their_line() -> None:
+    trial = analyse_trial(samples(ERROR), SCENARIO, 1)
+    assert trial.is_valid
+    assert trial.objective.held is False
+    assert [failure.reason for failure in trial.failures] == [ERROR]
+
+
+def test_a_probe_with_errors_in_the_workload_gives_no_throughput() -> None:
+    scenario = load_scenario(find_scenario("standard"))
+    probe = judge_probe(samples(f"workload: {ERROR}"), scenario, 1)
+    assert not probe.is_valid
+    assert probe.disturbance == "errors in the workload"
+    assert capacity_from_probes([probe], 1.0) is None
