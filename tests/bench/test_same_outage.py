@@ -38,7 +38,7 @@ fault = [{{ kind = "pause", duration_s = {FIRST_STALL_S} }}]
 
 
 def test_spof_judges_by_the_slo_of_its_own_load() -> None:
-    text = (files("chandlery.bench") / "steady.toml").read_text()
+    text = (files("chandlery.bench.running") / "steady.toml").read_text()
     assert parse_scenario(text, "steady.toml").objective.order_latency_ms == SLO_MS
 
 

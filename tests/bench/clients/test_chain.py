@@ -64,7 +64,7 @@ class Told:
         self.newest = newest
         self.answers = {**answers, "eth_chainId": 7}
 
-    async def anywhere(self, method: str, *params: Any) -> Any:
+    async def call_any_node(self, method: str, *params: Any) -> Any:
         if method == "eth_getBlockByNumber":
             return self.newest
         return hex(self.answers[method])

@@ -58,7 +58,7 @@ class Stingy:
         self.most = most
         self.asked: list[tuple[int, int]] = []
 
-    async def anywhere(self, method: str, query: dict[str, Any]) -> list[str]:
+    async def call_any_node(self, method: str, query: dict[str, Any]) -> list[str]:
         assert method == "eth_getLogs"
         first, last = int(query["fromBlock"], 16), int(query["toBlock"], 16)
         self.asked.append((first, last))

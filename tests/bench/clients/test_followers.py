@@ -44,12 +44,19 @@ def readers(adapter: ChainAdapter, step: Step) -> list[int]:
 
 def test_reads_and_writes_are_spread_evenly_over_their_nodes(adapter) -> None:
     assert readers(adapter, BROWSE) == [4, 5] * 4
-    assert [adapter.client._writers.choose(n) for n in range(8)] == [0, 1, 2, 3] * 2
+    assert [adapter.client._writers.choose_node(n) for n in range(8)] == [
+        0,
+        1,
+        2,
+        3,
+    ] * 2
 
 
 def test_writes_never_fail_over_to_a_follower(adapter) -> None:
     adapter.client._nodes.mark_down(3)
-    chosen = {adapter.client._writers.choose(3, attempt) for attempt in range(1, 9)}
+    chosen = {
+        adapter.client._writers.choose_node(3, attempt) for attempt in range(1, 9)
+    }
     assert chosen == VALIDATORS - {3}
 
 

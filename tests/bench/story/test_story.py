@@ -258,7 +258,10 @@ async def test_optional_chapter_reuses_the_previous_chapters_shop(
         }
 
 
-@pytest.mark.parametrize("failing", ["way_of", "Shoppers.read", "Shop._audit_orders"])
+@pytest.mark.parametrize(
+    "failing",
+    ["trace_order", "LiveCustomerStats.read_new_samples", "Shop._audit_orders"],
+)
 async def test_a_failed_task_is_logged_and_shown_and_the_story_continues(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -154,7 +154,7 @@ class MadeChain:
     async def read(self, work: Callable[[], T]) -> T:
         return work()
 
-    blocking = read_history = read
+    run_blocking = read_history = read
 
 
 def continued_chain() -> MadeChain:

@@ -150,7 +150,9 @@ async def test_rejected_peer_transactions_are_counted_against_the_peer(
         assert node.mesh.reports == []
 
 
-@pytest.mark.parametrize("limit", [("MAX_WAITING", 3), ("MAX_WAITING_BYTES", 300)])
+@pytest.mark.parametrize(
+    "limit", [("MAX_QUEUED_TRANSACTIONS", 3), ("MAX_QUEUED_BYTES", 300)]
+)
 async def test_submissions_over_admission_limit_are_rejected_as_pool_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: tuple[str, int]
 ) -> None:

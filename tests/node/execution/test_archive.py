@@ -123,7 +123,7 @@ def test_old_state_is_readable_without_rebuilding_its_trie(
         executor.close()
         executor = open_executor("native", tmp_path, genesis, "", SHORT_WINDOW)
     monkeypatch.setattr("chandlery.node.execution.native.MAX_UNDONE_CHANGES", 1)
-    monkeypatch.setattr(executor, "_rewound", lambda _: pytest.fail("rewound"))
+    monkeypatch.setattr(executor, "_rewound_view", lambda _: pytest.fail("rewound"))
     with closing(executor):
         views = [executor.view(header.digest) for header in headers(chain)[:-1]]
         assert [[v.storage_root(at) for at in accounts] for v in views] == roots

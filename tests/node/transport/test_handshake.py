@@ -258,7 +258,7 @@ async def test_first_release_peer_is_not_sent_newer_message_types(
     tmp_path: Path, side: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first release treats an unknown message as a violation and disconnects."""
-    monkeypatch.setattr(side, "AGENT", FIRST_RELEASE)
+    monkeypatch.setattr(side, "USER_AGENT", FIRST_RELEASE)
     async with loopback(tmp_path) as network:
         one, other = await network.start_all()
         is_old = one.mesh.peers()[0].inbound == (side is listener)
