@@ -79,7 +79,8 @@ def check_dsn(dsn: str) -> None:
         Dsn.parse(dsn)
     except InvalidDsn as error:
         raise UsageError(
-            f"--database-dsn: {error}. Give a superuser's URL, such as "
+            f"--database-dsn: {error}. Give the URL of a user with CREATEDB and "
+            "CREATEROLE, such as "
             "postgresql://postgres:PASSWORD@HOST:5432/postgres"
         ) from None
 

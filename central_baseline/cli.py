@@ -81,8 +81,9 @@ def _configure_up(verbs: Subparsers) -> None:
     up.add_argument(
         "--database-dsn",
         metavar="DSN",
-        help="use an existing PostgreSQL server instead of starting one, given a "
-        "superuser's URL (for database, vertical and horizontal)",
+        help="use an existing PostgreSQL server instead of starting one, given the "
+        "URL of a user with CREATEDB and CREATEROLE (for database, vertical and "
+        "horizontal)",
     )
     _add_database_name(up)
     _add_service(up)
@@ -174,8 +175,9 @@ def _configure_manifests(verbs: Subparsers) -> None:
     manifests.add_argument(
         "--database-dsn",
         metavar="DSN",
-        help="use an existing PostgreSQL server instead of deploying one, given a "
-        "superuser's URL (for database, vertical and horizontal)",
+        help="use an existing PostgreSQL server instead of deploying one, given the "
+        "URL of a user with CREATEDB and CREATEROLE (for database, vertical and "
+        "horizontal)",
     )
     _add_database_name(manifests)
     manifests.add_argument(

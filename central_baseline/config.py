@@ -53,7 +53,7 @@ class DeploymentSettings:
     # Maximum number of app servers that the autoscaler may run. None disables
     # autoscaling.
     autoscale: int | None = None
-    # This is a superuser's URL for an existing PostgreSQL server.
+    # This is an administrator's URL for an existing PostgreSQL server.
     database_dsn: str | None = field(default=None, repr=False)
     detection_s: float | None = None  # Failure detection timeout, in seconds.
     # Name of the database to use on an existing PostgreSQL server.

@@ -296,7 +296,7 @@ class ClientSubnet:
 
     @classmethod
     def parse(cls, data: bytes) -> "ClientSubnet":
-        """Parse the option's data. Raises Malformed."""
+        """Parse the option's data. Raises MalformedQueryError."""
         if len(data) < 4:
             raise MalformedQueryError("the client subnet option is too short")
         family, bits, scope, address = int.from_bytes(data[:2]), *data[2:4], data[4:]

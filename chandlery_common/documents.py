@@ -69,8 +69,8 @@ class ExposedSecretError(UnreadableInputError):
 
 
 def decode_text(data: bytes, name: str) -> str:
-    """Decode a text file's bytes, or raise Unreadable. `name` is the file name to show
-    in error messages.
+    """Decode a text file's bytes, or raise UnreadableInputError. `name` is the file
+    name to show in error messages.
     """
     encoding = "utf-8"
     for mark, marked in _BYTE_ORDER_MARKS:
@@ -96,8 +96,8 @@ def decode_text(data: bytes, name: str) -> str:
 def read_bytes(path: Path, most: int = MAX_FILE_BYTES, private: bool = False) -> bytes:
     """Read a file's bytes. The parameter `most` is the maximum allowed size.
 
-    Raises Unreadable if the file is too large or cannot be read. Raises Exposed if
-    `private` is true and other users can access the file.
+    Raises UnreadableInputError if the file is too large or cannot be read. Raises
+    ExposedSecretError if `private` is true and other users can access the file.
     """
     try:
         with path.open("rb") as file:
@@ -118,7 +118,7 @@ def read_bytes(path: Path, most: int = MAX_FILE_BYTES, private: bool = False) ->
 def read_text(path: Path, most: int = MAX_FILE_BYTES) -> str:
     """Read and decode a text file. The parameter `most` is the maximum size in bytes.
 
-    Raises Unreadable if the file is too large, cannot be read or is not text.
+    Raises UnreadableInputError if the file is too large, cannot be read or is not text.
     """
     return decode_text(read_bytes(path, most), str(path))
 
@@ -126,8 +126,8 @@ def read_text(path: Path, most: int = MAX_FILE_BYTES) -> str:
 def parse_json(text: str | bytes, name: str, depth: int = MAX_NESTING_DEPTH) -> Any:
     """Parse JSON, keeping integers of any size exact.
 
-    Raises Unreadable if the text is invalid, has a duplicate key in an object, or is
-    nested deeper than `depth`.
+    Raises UnreadableInputError if the text is invalid, has a duplicate key in an
+    object, or is nested deeper than `depth`.
     """
     if isinstance(text, bytes):
         text = decode_text(text, name)
@@ -160,12 +160,12 @@ def parse_json(text: str | bytes, name: str, depth: int = MAX_NESTING_DEPTH) -> 
 def read_json(
     path: Path, most: int = MAX_FILE_BYTES, depth: int = MAX_NESTING_DEPTH
 ) -> Any:
-    """Read and parse a JSON file. Raises Unreadable."""
+    """Read and parse a JSON file. Raises UnreadableInputError."""
     return parse_json(read_text(path, most), str(path), depth)
 
 
 def parse_toml(text: str, name: str) -> dict[str, Any]:
-    """Parse TOML. `name` identifies the text in errors. Raises Unreadable."""
+    """Parse TOML. `name` identifies the text in errors. Raises UnreadableInputError."""
     try:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -184,7 +184,7 @@ def parse_toml(text: str, name: str) -> dict[str, Any]:
 
 
 def read_toml(path: Path) -> dict[str, Any]:
-    """Read and parse a TOML file of at most 1 MiB. Raises Unreadable."""
+    """Read and parse a TOML file of at most 1 MiB. Raises UnreadableInputError."""
     return parse_toml(read_text(path, 1024 * 1024), str(path))
 
 

@@ -48,8 +48,8 @@ _PLAIN_HOST_PATTERN = re.compile(
 def parse_endpoint_url(text: str) -> str:
     """Validate and normalize a node URL typed by a user.
 
-    Raises Unreadable if the URL is invalid. The error message suggests a valid URL,
-    leaving out any user name, password and path.
+    Raises UnreadableInputError if the URL is invalid. The error message suggests a
+    valid URL, leaving out any user name, password and path.
     """
     text = text.strip()
     scheme, mark, remainder = text.partition("://")
@@ -73,7 +73,7 @@ def parse_endpoint_url(text: str) -> str:
 
 def parse_client_host(text: str) -> str:
     """Validate the host name or IP address at which clients reach a server. Raises
-    Unreadable.
+    UnreadableInputError.
     """
     host = text.strip().removeprefix("[").removesuffix("]")
     try:

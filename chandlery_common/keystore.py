@@ -56,7 +56,10 @@ _EXPECTED_FORMAT_HINT = (
 
 
 def parse_private_key(text: object, name: str) -> bytes:
-    """Parse a hex private key. `name` identifies it in errors. Raises Unreadable."""
+    """Parse a hex private key. `name` identifies it in errors.
+
+    Raises UnreadableInputError.
+    """
     match = _HEX_KEY_PATTERN.fullmatch(text.strip()) if isinstance(text, str) else None
     if match is None:
         raise UnreadableInputError(
@@ -66,7 +69,9 @@ def parse_private_key(text: object, name: str) -> bytes:
 
 
 def validate_private_key(secret: bytes, name: str) -> bytes:
-    """Return `secret` if it is a valid secp256k1 private key, or raise Unreadable."""
+    """Return `secret` if it is a valid secp256k1 private key, or raise
+    UnreadableInputError.
+    """
     if len(secret) != 32 or not 0 < int.from_bytes(secret, "big") < _CURVE_ORDER:
         raise UnreadableInputError(
             f"{name} is not a private key: the value is outside the valid range"
@@ -78,8 +83,8 @@ def parse_private_keys(document: Any, name: str) -> list[bytes]:
     """Return the private keys in a JSON document, in order.
 
     The document is chandlery's accounts.json, a plain list of keys, or a file written
-    by anvil (`--config-out`) or ganache (`--account_keys_path`). Raises Unreadable if
-    the document contains no keys or an invalid key.
+    by anvil (`--config-out`) or ganache (`--account_keys_path`). Raises
+    UnreadableInputError if the document contains no keys or an invalid key.
     """
     rows = document
     if isinstance(document, dict):
@@ -132,8 +137,8 @@ def read_key(
     `password` is a callback that returns the password in each byte encoding to try. The
     callback is called only if the file is a keystore.
 
-    Raises Unreadable if the file is invalid. Raises Exposed if `private` is true and
-    other users can access the file.
+    Raises UnreadableInputError if the file is invalid. Raises ExposedSecretError if
+    `private` is true and other users can access the file.
     """
     text = decode_text(read_bytes(path, MAX_FILE_BYTES, private), str(path))
     if not text.lstrip().startswith(("{", "[")):
@@ -300,8 +305,9 @@ def load_delivery_key(path: Path, private: bool = True) -> ec.EllipticCurvePriva
     If the file is missing, a new key is saved there, readable only by its owner. The
     addresses cannot be recovered without this key.
 
-    Raises Unreadable if the file is invalid, and OSError if it cannot be written.
-    Raises Exposed if `private` is true and other users can access the file.
+    Raises UnreadableInputError if the file is invalid, and OSError if it cannot be
+    written. Raises ExposedSecretError if `private` is true and other users can access
+    the file.
     """
     if not path.exists():
         new_key = ec.generate_private_key(ec.SECP256R1())

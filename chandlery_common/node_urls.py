@@ -37,7 +37,8 @@ def select_node(text: str | None, own: Path | None = None) -> str:
 
 def rpc_url(text: str | None, own: Path | None = None) -> str:
     """Return the URL of the node that `select_node` selects. A network's directory
-    stands for its node with the most blocks. Raises CommandError or Unreadable.
+    stands for its node with the most blocks. Raises CommandError or
+    UnreadableInputError.
     """
     text = select_node(text, own)
     folder = directory_argument(text)
@@ -60,7 +61,10 @@ def _query_height(node: Path) -> int:
 
 
 def configured_url(node: Path) -> str:
-    """Return the URL of the private port in a node's node.toml. Raises Unreadable."""
+    """Return the URL of the private port in a node's node.toml.
+
+    Raises UnreadableInputError.
+    """
     path = node / "node.toml"
     rpc = FieldReader(read_toml(path).get("rpc", {}), f"{path}: rpc")
     url = local_url(

@@ -54,7 +54,8 @@ def from_file(path: Path) -> list[bytes]:
     reads them. The second is the password without surrounding spaces, as chandlery's
     first release read it.
 
-    Raises Unreadable if the file cannot be read or if other users can access it.
+    Raises UnreadableInputError if the file cannot be read or if other users can access
+    it.
     """
     data = read_bytes(path, MAX_PASSWORD_FILE_BYTES, private=True)
     try:
@@ -73,7 +74,10 @@ def from_file(path: Path) -> list[bytes]:
 
 
 def prompt_password(prompt: str) -> str:
-    """Prompt for a password without echo. Raises Unreadable if there is no input."""
+    """Prompt for a password without echo.
+
+    Raises UnreadableInputError if there is no input.
+    """
     try:
         with warnings.catch_warnings():
             # getpass warns if it cannot disable echo, which does not matter for piped

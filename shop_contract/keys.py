@@ -105,7 +105,10 @@ def load_or_make_delivery_key(path: Path) -> ec.EllipticCurvePrivateKey:
 
 
 def _read_private_file(path: Path) -> str:
-    """Read a file that only its owner may access. Raises Unreadable or ShopError."""
+    """Read a file that only its owner may access.
+
+    Raises UnreadableInputError or ShopError.
+    """
     _require_key_file(path)
     return decode_text(read_bytes(path, private=True), str(path))
 

@@ -161,7 +161,7 @@ def run(arguments: argparse.Namespace) -> int:
         read_funders(Path(arguments.accounts))
     seed = scenario.seed if arguments.seed is None else arguments.seed
     if abs(seed) > SEED_MAX:
-        raise BenchError("--seed is a whole number of at most 2^63")
+        raise BenchError("--seed must be an integer of at most 2^63")
     terminal.print_line(
         f"scenario {scenario.name} ({scenario.size}), seed {seed}, "
         f"{len(targets)} target(s), about {expected_minutes(scenario, targets)} min"
@@ -336,8 +336,8 @@ def _check_resume_options(
     for flag, (given, kept) in options.items():
         if given is not None and given != kept:
             raise BenchError(
-                f"{run} was begun with another {flag.strip('-')}, which it must keep: "
-                f"leave out {flag}, or begin a new run"
+                f"{run} was started with another {flag.strip('-')}, which it must "
+                f"keep: leave out {flag}, or start a new run"
             )
 
 
@@ -350,8 +350,8 @@ def reproduce(arguments: argparse.Namespace) -> int:
     for field in ("scenario_source", "target_texts", "seed"):
         if field not in manifest:
             raise BenchError(
-                f"{path} does not hold '{field}': it was made before runs could be "
-                "done again; name a newer one"
+                f"{path} does not hold '{field}': the run is too old to be "
+                "reproduced; use a newer run"
             )
     fields = Fields(manifest, str(path))
     source = fields.text("scenario_source")
@@ -360,7 +360,7 @@ def reproduce(arguments: argparse.Namespace) -> int:
     now = {"packages": package_versions(), "machine": machine_facts(path.parent)}
     run_changes = manifest_differences({k: manifest[k] for k in now}, now)
     terminal = Terminal()
-    heading = "This differs from then in"
+    heading = "This run differs from the original in"
     differences = format_headed_list(heading, run_changes, "nothing recorded")
     terminal.print_line(differences.strip())
     stored = parse_scenario(source, "manifest's scenario")
@@ -396,7 +396,8 @@ def reproduce(arguments: argparse.Namespace) -> int:
             read_result(path.parent), read_result(folder.path)
         )
         sentences = [change.sentence for change in metric_changes]
-        print(format_headed_list("Now over then", sentences, "nothing in both"))
+        heading = "New results relative to the original run"
+        print(format_headed_list(heading, sentences, "no metric is in both runs"))
     return code
 
 
@@ -637,8 +638,8 @@ def stored_target_texts(path: Path, manifest: Fields) -> tuple[str, ...]:
     for text in texts:
         if REDACTED in text:
             raise BenchError(
-                f"{text} was given with a secret, which {secrets_path} held: bring "
-                "that file back, or start a new run with --target"
+                f"{text} was given with a secret, which {secrets_path} held: restore "
+                "that file, or start a new run with --target"
             )
     return texts
 
@@ -681,9 +682,9 @@ def reopen_run(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
         later += [] if now in later else [now]
     elif changed:
         raise BenchError(
-            f"{path} was begun with other versions of {', '.join(changed)}; results of "
-            "two versions cannot be mixed: start a new run, or install the manifest's "
-            "versions"
+            f"{path} was started with other versions of {', '.join(changed)}; results "
+            "of two versions cannot be mixed: start a new run, or install the "
+            "manifest's versions"
         )
     with converting_read_errors(ExitCode.STORAGE):
         text = read_text(path / SCENARIO_FILE)
@@ -826,8 +827,8 @@ def _check_fault_matches(
         and "validator" not in available_roles
     ):
         raise BenchError(
-            f"{location}.kind: nothing would be broken: '{fault.kind}' can be made on "
-            f"validators alone, and is for {', '.join(affected)}"
+            f"{location}.kind: nothing would be broken: '{fault.kind}' works only on "
+            f"validators, but its targets are {', '.join(affected)}"
         )
     if not affected or set(fault.roles) & set(available_roles):
         return

@@ -24,8 +24,8 @@ def report(arguments: argparse.Namespace) -> int:
     path = Path(arguments.folder)
     if is_published(path):
         raise BenchError(
-            f"{path} is a published page without the run's samples; this makes the "
-            f"page again: chandlery bench publish {path} --to {path}"
+            f"{path} is a published page without the run's samples; to regenerate the "
+            f"page, run: chandlery bench publish {path} --to {path}"
         )
     return write_report(path, arguments.json)
 

@@ -125,7 +125,7 @@ class FaultInjector:
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
             raise BenchError(
-                f"not every component runs again {RUNNING_TIMEOUT_S:g} s after the "
+                f"some components are still down {RUNNING_TIMEOUT_S:g} s after the "
                 "fault was ended; see the logs in the run's folder"
             ) from None
 

@@ -242,7 +242,7 @@ class Observer:
         if self._split is not None:
             await self._split(cut)
         elif self._cgroups is None:
-            raise BenchError("links cannot be cut here: that takes root and cgroup2")
+            raise BenchError("links cannot be cut here: that requires root and cgroup2")
         elif is_cut and part not in self._partitions:
             fault = Injection(
                 "partition",

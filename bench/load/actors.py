@@ -123,7 +123,7 @@ class ActorGroup:
             await self.client.wait_for_workers(count, timeout=CONNECT_TIMEOUT_S)
         except (TimeoutError, OSError):
             raise BenchError(
-                f"the scheduler has not got {count} worker(s) after "
+                f"the scheduler has fewer than {count} worker(s) after "
                 f"{CONNECT_TIMEOUT_S} s; start them with 'dask worker ADDRESS', or ask "
                 "for fewer generators"
             ) from None

@@ -307,7 +307,7 @@ class LoadWorker(Actor):
 
     async def _run(self, start_ns: int) -> WorkerResult:
         if self._generator is None or self._adapter is None:
-            raise BenchError("a generator is prepared before it runs")
+            raise BenchError("a generator must be prepared before it runs")
         self._load_task = asyncio.current_task()
         # Collect garbage now, so that it does not delay the start of the load.
         gc.collect()
@@ -422,7 +422,7 @@ def settings_for_resume(
     )
     if settings is not None and settings.count not in (None, count):
         raise BenchError(
-            f"this run was begun with {count} generators, not {settings.count}"
+            f"this run was started with {count} generators, not {settings.count}"
         )
     was_cluster = recorded["where"] == CLUSTER_WORKERS_LABEL
     if was_cluster != (settings is not None and settings.is_cluster):

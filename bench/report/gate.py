@@ -197,8 +197,8 @@ def _regression_conditions(
         )
     if _comparable_settings(result) != _comparable_settings(earlier):
         raise BenchError(
-            "the two runs are of different scenarios: their figures answer different "
-            "questions; compare them with: chandlery bench diff"
+            "the two runs are of different scenarios: their figures are not "
+            "comparable; compare them with: chandlery bench diff"
         )
     changes = metric_differences(earlier, result)
     declared = {METRIC_BY_PRIMARY_NAME.get(name) for name in result.scenario.primary}

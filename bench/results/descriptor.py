@@ -233,7 +233,9 @@ def parse_descriptor(data: object, where: str = "descriptor") -> Descriptor:
     fields.declare_names(Descriptor.__slots__)
     schema = fields.read_integer("schema")
     if schema != SCHEMA:
-        raise BenchError(f"{where}: schema {schema} is unknown; this bench reads 1")
+        raise BenchError(
+            f"{where}: schema {schema} is unknown; this version reads schema 1"
+        )
     backend = fields.read_choice("world", BACKENDS)
     chain = None
     if backend == "chain":

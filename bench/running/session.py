@@ -369,7 +369,7 @@ class SteadySession(LoadSession):
         control = self.open_control()
         if control is None:
             raise BenchError(
-                f"{plan.target} has no control socket: no fault can be made"
+                f"{plan.target} has no control socket: faults cannot be injected"
             )
         self.supervisor = control
         no_links_reason = why_no_cgroups() or "the target was started without cgroups"

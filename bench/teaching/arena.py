@@ -37,11 +37,13 @@ def run(arguments: argparse.Namespace) -> int:
     targets = tuple(arguments.target or ARENA_TARGETS)
     specs = parse_targets(targets)
     if any(spec.is_remote for spec in specs):
-        raise BenchError("the arena breaks what it shows: name targets that it starts")
+        raise BenchError(
+            "the arena injects faults, so it needs targets that it starts itself"
+        )
     if not 0 < arguments.visits <= ArrivalRate.most:
-        raise BenchError(f"--visits is at most {ArrivalRate.most:g} per second")
+        raise BenchError(f"--visits must be at most {ArrivalRate.most:g} per second")
     if not 0 < arguments.minutes <= MINUTES_MAX:
-        raise BenchError(f"--minutes is between 1 and {MINUTES_MAX}")
+        raise BenchError(f"--minutes must be between 1 and {MINUTES_MAX}")
     terminal = Terminal()
     if arguments.sites:
         from chandlery.bench.workload.sites import sites_of

@@ -331,7 +331,7 @@ def _read_rate_points(fields: Fields) -> tuple[RatePoint, ...]:
         )
     if max(point.sessions_per_s for point in points) <= 0:
         raise BenchError(
-            f"{fields.table_name}.points: a rate above 0 is needed somewhere"
+            f"{fields.table_name}.points: at least one rate must be above 0"
         )
     return points
 

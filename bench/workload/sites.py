@@ -82,9 +82,8 @@ def city_tables(names: str) -> str:
     for name in city_names:
         if name not in cities():
             raise BenchError(
-                f"--sites: there is no city {format_redacted_value(name)}; a [[site]] "
-                "of a scenario "
-                f"may be anywhere, and these are known: {', '.join(cities())}"
+                f"--sites: there is no city {format_redacted_value(name)}; define it "
+                f"as a [[site]] in a scenario, or choose from: {', '.join(cities())}"
                 f"{suggest_closest_name(name, cities())}"
             )
     return "".join(f'\n[[site]]\nname = "{name}"\n' for name in city_names)
@@ -112,7 +111,9 @@ def read_sites(tables: Iterable[Fields]) -> tuple[Site, ...]:
         table.reject_unknown()
     names = [site.name for site in sites]
     if not 2 <= len(names) <= SITES_MAX or len({*names}) < len(names):
-        raise BenchError(f"[[site]]: 2 to {SITES_MAX} sites, each with its own name")
+        raise BenchError(
+            f"[[site]]: define 2 to {SITES_MAX} sites, each with its own name"
+        )
     if not any(site.share for site in sites):
         raise BenchError("[[site]]: at least one site needs a share above 0")
     declared_rtts = {
@@ -157,9 +158,9 @@ def _round_trip_ms(
         if destination in shipped:
             return float(shipped[destination])
     raise BenchError(
-        f"[[site]]: how far is {format_redacted_value(one)} from "
-        f"{format_redacted_value(other)}? Say it in "
-        f"round_trips_ms of one of them; shipped are: {', '.join(cities())}"
+        f"[[site]]: the round-trip time between {format_redacted_value(one)} and "
+        f"{format_redacted_value(other)} is unknown; set it in round_trips_ms of "
+        f"either site. The known cities are: {', '.join(cities())}"
     )
 
 

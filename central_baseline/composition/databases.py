@@ -318,7 +318,8 @@ def existing_database(
 ) -> DatabaseTier:
     """Return a `DatabaseTier` for an existing PostgreSQL server.
 
-    `dsn` is a superuser's URL for that server. Raises UsageError if the URL is invalid.
+    `dsn` is an administrator's URL for that server. Raises UsageError if the URL is
+    invalid.
     """
     server = _parse_server_dsn(dsn)
     access = DatabaseAccess(names.login_dsn(server, names.web_role, secrets.shop).url)
@@ -353,8 +354,8 @@ async def install_shop(
     passwords: DatabasePasswords,
     names: DatabaseNames = DEFAULT_DATABASE_NAMES,
 ) -> InstallResult:
-    """Create the shop's database and roles on a PostgreSQL server. `dsn` is a
-    superuser's URL for that server. See db/installation.py for details.
+    """Create the shop's database and roles on a PostgreSQL server. `dsn` is an
+    administrator's URL for that server. See db/installation.py for details.
     """
     by_role = {names.web_role: passwords.shop, names.auditor_role: passwords.auditor}
     return await install(_parse_server_dsn(dsn), names, by_role)

@@ -249,7 +249,7 @@ class ManifestOptions:
     addresses: Mapping[str, str] = field(default_factory=dict)
     edge_port: int = 80  # HTTP port of each region's public IP address.
     domain: str = SHOP_DOMAIN
-    # This is a superuser's URL for an existing PostgreSQL server.
+    # This is an administrator's URL for an existing PostgreSQL server.
     database_dsn: str | None = field(default=None, repr=False)
     # True if a server's IP address can change while its host name stays the same, as in
     # Docker. HAProxy then re-resolves host names with its built-in DNS resolver.

@@ -120,5 +120,8 @@ class _WebSettingsReader(ServerSettingsReader):
 
 
 def load_settings(path: Path) -> WebSettings:
-    """Read settings from a file. Raises Unreadable, or UsageError for invalid ones."""
+    """Read settings from a file.
+
+    Raises UnreadableInputError, or UsageError for invalid ones.
+    """
     return _WebSettingsReader(read_json(path), str(path)).read_dataclass(WebSettings)

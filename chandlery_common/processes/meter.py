@@ -1,7 +1,7 @@
 """Measures each component's CPU time, memory and disk I/O, including exited processes.
 
     meter = ResourceMeter()
-    with Processes(meter.on_process_exit): ...
+    with ProcessManager(meter.on_process_exit): ...
     meter.sample()
     meter.usage("db1").cpu_seconds
 

@@ -7,7 +7,7 @@ so code that reads another node's status uses `get` for all but the oldest ones.
 from typing import Any, NotRequired, TypedDict
 
 Settings = dict[str, Any]
-"""A chain's settings from some height on, as `Change.to_json` returns them."""
+"""A chain's settings from some height on, as `SettingsChange.to_json` returns them."""
 
 
 class HeadStatus(TypedDict):

@@ -65,7 +65,7 @@ def load_trusted_genesis(arguments: argparse.Namespace) -> "Genesis":
 
     Each hash identifies a record from `chandlery genesis continue`. Such a record
     replaces the validator set after too many keys were lost. Raises CommandError,
-    GenesisError or Unreadable.
+    GenesisError or UnreadableInputError.
     """
     from chandlery.common.documents import read_bytes
     from chandlery.node.chain.genesis import MAX_FILE_BYTES, parse_genesis

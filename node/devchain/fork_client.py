@@ -146,7 +146,7 @@ class OriginClient:
             await self._session.close()
 
     def request_batch(self, questions: Sequence[RpcRequest]) -> list[Any]:
-        """Return each request's result or Failure.
+        """Return each request's result or RpcFailure.
 
         Blocks on network I/O. Raises RemoteFailed.
         """

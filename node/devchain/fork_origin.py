@@ -543,7 +543,7 @@ class Origin:
     def request_cached(
         self, questions: Sequence[RpcRequest], block: int | None = None
     ) -> list[Any]:
-        """Return each request's result or Failure, from the cache where possible.
+        """Return each request's result or RpcFailure, from the cache where possible.
 
         All requests must be about immutable blocks. Failures and null results are not
         cached. Raises RemoteFailed.

@@ -26,7 +26,7 @@ from chandlery.node.rpc.chain import PRUNED_HISTORY
 T = TypeVar("T")
 BatchRequester = Callable[[Sequence[RpcRequest]], list[Any]]
 """A function that sends a batch of requests to one node and returns the results. It
-raises Absent or HistoryPruned if any result is null or an error.
+raises DataUnavailable or HistoryPruned if any result is null or an error.
 """
 
 TIMEOUT_MS = 2_000
@@ -107,7 +107,7 @@ class UpstreamNodes:
     def query_all(self, questions: Sequence[RpcRequest]) -> Iterator[list[Any]]:
         """Send requests to all nodes, and yield each node's results as they arrive.
 
-        The results may include Failure objects. If a node did not respond last time,
+        The results may include RpcFailure objects. If a node did not respond last time,
         this method does not wait for that node. An unresponsive node therefore causes a
         delay only once.
         """

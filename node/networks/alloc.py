@@ -37,7 +37,7 @@ _DELEGATION = re.compile(b"\xef\x01\x00.{20}", re.DOTALL)
 
 def read_alloc(path: Path) -> dict[Address, GenesisAccount]:
     """Return a file's accounts, except for empty ones and the system contracts, whose
-    storage describes the chain that the file came from. Raises Unreadable.
+    storage describes the chain that the file came from. Raises UnreadableInputError.
     """
     document = parse_json(_decompressed_text(path), str(path))
     system = {entry.address: entry.code for entry in predeploys()}

@@ -425,7 +425,7 @@ def nodes_from_descriptor(directory: Path) -> dict[str, LocalNode]:
             )
             for row in table["components"]
         }
-    except (ValueError, LookupError, TypeError):  # This also catches Unreadable.
+    except (ValueError, LookupError, TypeError):  # Includes UnreadableInputError.
         return {}
 
 

@@ -120,7 +120,7 @@ def read_settings(
     """Read the network file at `path`, if any, and apply the overrides that are not
     None. `spell` returns the name of an override for messages, such as its flag.
 
-    Raises ConfigError, CommandError or Unreadable.
+    Raises ConfigError, CommandError or UnreadableInputError.
     """
     stored = {} if path is None else read_toml(path)
     set_overrides = {

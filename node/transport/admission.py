@@ -208,7 +208,7 @@ class FollowerSlots:
     # Inbound connections
 
     def reserve_slot(self, address: Address, is_spare: bool, now_s: float) -> None:
-        """Reserve a connection slot for an inbound peer, or raise Full.
+        """Reserve a connection slot for an inbound peer, or raise PeerLimitReached.
 
         `is_spare` means that the peer is a non-validator and is already connected to
         another node. Such a peer is accepted only while fewer than half of the slots

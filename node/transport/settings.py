@@ -138,7 +138,7 @@ class AddressFile:
         return self._addresses
 
     def read(self) -> frozenset[Address]:
-        """Return the addresses in the file. Raises Unreadable."""
+        """Return the addresses in the file. Raises UnreadableInputError."""
         if not self.path.exists():
             return frozenset()
         addresses = set()
@@ -154,7 +154,10 @@ class AddressFile:
         return frozenset(addresses)
 
     def add(self, address: Address) -> bool:
-        """Append an address; return False if already listed. Raises Unreadable."""
+        """Append an address; return False if already listed.
+
+        Raises UnreadableInputError.
+        """
         if address in self.read():
             return False
         text = read_text(self.path, MAX_BYTES) if self.path.exists() else ""
@@ -164,7 +167,10 @@ class AddressFile:
         return True
 
     def remove(self, address: Address) -> bool:
-        """Delete an address; return False if it is not listed. Raises Unreadable."""
+        """Delete an address; return False if it is not listed.
+
+        Raises UnreadableInputError.
+        """
         if address not in self.read():
             return False
         lines = read_text(self.path, MAX_BYTES).splitlines()
@@ -200,16 +206,19 @@ class Invitations(AddressFile):
         return self._revoked() - self()
 
     def allow(self, address: Address) -> bool:
-        """Invite a node; return False if it was invited already. Raises Unreadable."""
+        """Invite a node; return False if it was invited already.
+
+        Raises UnreadableInputError.
+        """
         self._revoked.remove(address)
         return self.add(address)
 
     def revoke(self, address: Address) -> bool:
         """Revoke a node's invitation; return False if it was already revoked. Raises
-        Unreadable.
+        UnreadableInputError.
         """
-        # Raise Unreadable now if the `invited` file is damaged, before either file is
-        # changed.
+        # Raise UnreadableInputError now if the `invited` file is damaged, before either
+        # file is changed.
         self.read()
         is_new = self._revoked.add(address)
         return self.remove(address) or is_new

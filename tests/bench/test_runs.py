@@ -214,7 +214,7 @@ def test_reproduce_repeats_a_run_and_compares_it_with_the_original(
     ran = bench("reproduce", str(first), "--out", str(tmp_path / "again"))
     assert ran.returncode in (0, 5), ran.stderr  # 5 means the machine was busy.
     assert "differs" in ran.stderr
-    assert "Now over then" in ran.stdout
+    assert "relative to the original" in ran.stdout
     again = analyse_run(RunFolder.open((tmp_path / "again/latest").resolve()))
     before = analyse_run(RunFolder.open(first))
     assert again.scenario.source == before.scenario.source

@@ -96,7 +96,7 @@ def test_scenario_can_define_custom_sites_and_place_components() -> None:
     ("tables", "told"),
     [
         ('[[site]]\nname = "tokyo"', "2 to 12 sites"),
-        ('[[site]]\nname = "tokyo"\n[[site]]\nname = "moon"', "how far is 'tokyo'"),
+        ('[[site]]\nname = "tokyo"\n[[site]]\nname = "moon"', "time between 'tokyo'"),
         (
             '[[site]]\nname = "tokyo"\nround_trips_ms = {mars = 1}\n'
             '[[site]]\nname = "sydney"',

@@ -29,7 +29,7 @@ from chandlery.common.ports import LOOPBACK
         ("horizontal", {"servers": 3, "autoscale": 2}, "between 3 and 8, not 2"),
         ("database", {"autoscale": 3}, "has no load balancer"),
         ("horizontal", {"dcs": "etcd3"}, "no database cluster"),
-        ("database", {"database_dsn": "pg.example.org"}, "superuser's URL"),
+        ("database", {"database_dsn": "pg.example.org"}, "CREATEDB"),
         ("database", {"database_name": "candles"}, "needs --database-dsn"),
         (
             "database",

@@ -319,7 +319,7 @@ def test_unreachable_existing_database_fails_startup(tmp_path: Path) -> None:
 
 
 def test_keyword_style_dsn_is_rejected_with_a_url_hint() -> None:
-    with pytest.raises(UsageError, match="a superuser's URL"):
+    with pytest.raises(UsageError, match="CREATEDB"):
         existing_database("host=db user=postgres", DeploymentSecrets.generate())
 
 

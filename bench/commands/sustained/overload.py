@@ -102,7 +102,7 @@ async def compare(plan: MeasurementPlan, factor: float) -> dict[str, Any]:
     JSON data. Raises BenchError.
     """
     if factor <= 1:
-        raise BenchError("an overload is more than 1 times the rate")
+        raise BenchError("the overload factor must be greater than 1")
     async with connect_network(plan) as target:
         customer_pool = await CustomerPool.create_customers(plan, target.nodes)
         progress = Progress()
@@ -177,7 +177,7 @@ async def _wait_until_funded(nodes: NodeClient, accounts: list[Account]) -> None
         while "0x0" in await nodes.batch(at, calls):
             if time.monotonic() > end:
                 raise BenchError(
-                    "the customers' money does not arrive: is there a quorum?"
+                    "the customers' accounts were not funded; is there a quorum?"
                 )
             await asyncio.sleep(FUNDING_POLL_S)
 

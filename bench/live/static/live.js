@@ -107,7 +107,8 @@ function show(target, top) {
   const plural = target.picture.shoppers?.plural;
   if (plural) write(document.querySelector("h1"), (document.title = `Live benchmark of ${plural}`));
   const wait = target.wait_ms === null ? "" : `, each after ${time(target.wait_ms)}`;
-  write(words[0], `${target.sold.toLocaleString("en")} ${plural ?? "candles sold"}${wait}`);
+  const candles = target.sold === 1 ? "candle sold" : "candles sold";
+  write(words[0], `${target.sold.toLocaleString("en")} ${plural ?? candles}${wait}`);
   write(words[1], target.missing ?? `the last minute, up to ${top} per second`);
   write(outage, target.outage ? outageText(target.outage, plural) : "");
   write(hand, target.by_hand.length && !isArena ? SPOILED : "");

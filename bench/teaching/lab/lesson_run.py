@@ -142,7 +142,7 @@ async def run_lesson(
         async with steady_load(load, progress) as session:
             if await session.wait_until_healthy(BEFORE_S) is None:
                 raise BenchError(
-                    "not every operation worked before the first act; is the machine "
+                    "not every operation worked before the first fault; is the machine "
                     f"busy? See the logs in {folder}"
                 )
             quiet_s = session.now_s
@@ -428,7 +428,7 @@ def run_equivocation(folder: Path) -> EquivocationFindings:
     summary = _simulate(*arguments)[0]
     if summary["schedule"] != [EQUIVOCATION_FAULT]:
         raise BenchError(
-            f"the simulator did not keep to '{EQUIVOCATION_FAULT}': "
+            f"the simulator did not follow '{EQUIVOCATION_FAULT}': "
             f"{summary['schedule']}"
         )
     # The simulator gives its validators fixed addresses: A is a0a0...a0, B is

@@ -54,7 +54,7 @@ MAX_ANSWER_BYTES = 100_000_000
 SCAN_TIME_LIMIT_S = 10.0
 HASH_BYTES, ITEM_BYTES = 128, 2_000
 """Estimated memory of one item buffered in a filter. HASH_BYTES is for a hash.
-ITEM_BYTES is for a log or transaction, excluding its `data` or `input` field.
+ITEM_OVERHEAD_BYTES is for a log or transaction, excluding its `data` or `input` field.
 """
 CRITERIA_MEMORY_FACTOR = 4
 """A filter's memory use is estimated as this multiple of the size of its JSON request,

@@ -485,7 +485,7 @@ class NetworkPort:
         names = "".join(host_name(validator) for validator in validators)
         self._history.log_event(self.name, f"validators {names}")
 
-    # --- called by the simulated network (Wire) ---
+    # --- called by SimulatedNetwork ---
 
     def links_to(self, peer: Address) -> list["NetworkPort"]:
         """Return the connected hosts that have the key of `peer`."""

@@ -312,7 +312,7 @@ def test_resumed_run_uses_its_original_generator_settings() -> None:
     assert settings_for_resume(None, None) is None
     assert settings_for_resume(here, None) == WorkerSettings(2)
     assert settings_for_resume(here, WorkerSettings(2)) == WorkerSettings(2)
-    with pytest.raises(BenchError, match="begun with 2 generators, not 3"):
+    with pytest.raises(BenchError, match="started with 2 generators, not 3"):
         settings_for_resume(here, WorkerSettings(3))
     with pytest.raises(BenchError, match="bench's own process"):
         settings_for_resume(None, WorkerSettings(2))
@@ -491,7 +491,7 @@ def test_run_with_workers_can_be_stopped_resumed_and_reproduced(
             check=False,
         )
         assert ran.returncode in (0, 5), ran.stderr  # 5: this machine was too busy
-        assert "Now over then" in ran.stdout + ran.stderr
+        assert "relative to the original" in ran.stdout + ran.stderr
 
     for run in (folder.path, tmp_path / "again/latest"):
         for _, path in RunFolder.open(run).finished_folders("synthetic", TRIAL_PREFIX):

@@ -77,7 +77,7 @@ def test_dns_manifests_require_an_address_for_every_region(tmp_path: Path) -> No
             {"database_dsn": "postgresql://a@b/c"},
             "one separate database server",
         ),
-        ("database", {"database_dsn": "postgresql://a@b:x/c"}, "superuser's URL"),
+        ("database", {"database_dsn": "postgresql://a@b:x/c"}, "CREATEDB"),
         ("database", {"replicas": 2}, "has one database"),
     ],
 )
