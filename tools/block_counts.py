@@ -78,7 +78,7 @@ def run_node(directory: Path) -> int:
         draft.replace(directory / "counts.json")
 
     _observe(ThreadOffload, "__call__", on_hand_off)
-    _observe(MeshCounters, "sent", on_sent)
+    _observe(MeshCounters, "record_sent", on_sent)
     signal.signal(signal.SIGUSR1, report)
     return main(["start", str(directory)])
 
