@@ -3,7 +3,12 @@
 One call of `eth_getBlockReceipts` is tried first. If the node lacks that method (geth
 before 1.13, GoQuorum) or refuses the block as too large, the receipts are fetched by
 hash. Only the transactions that the client awaits are fetched that way, so other users
-of the chain and other load generators cost nothing.
+of the chain and other load generators cost no requests.
+
+Old geth decodes the whole block for each receipt (`rawdb.ReadTransaction` in 1.12), so
+its own work would be quadratic. For a large block, one call of `eth_getLogs` therefore
+comes first. A failed transaction emits no logs, so a transaction with logs has
+succeeded, and only the others are fetched by hash.
 
 Every result is kept as soon as it arrives. After a timeout or an error, the next read,
 from the same or another node, asks only for what is still missing.
@@ -26,6 +31,8 @@ every timeout, and stays at twice the longest wait that the last block needed.
 """
 HEAD_TIMEOUT_S_MAX = 32.0
 CONCURRENT_REQUESTS_MAX = 4
+SYSTEM_ADDRESS_MAX = 0xFFFF
+"""Some chains log fees from a system contract, even for a failed transaction."""
 Receipt = dict[str, Any]
 
 
@@ -38,6 +45,7 @@ class _PartialBlock:
     hashes: list[str] | None = None
     receipts: dict[str, Receipt] = field(default_factory=dict)
     is_by_hash: bool = False
+    has_asked_for_logs: bool = False
 
 
 class BlockReader:
@@ -120,6 +128,8 @@ class BlockReader:
             await self._read_header(node)
         block.is_by_hash = True
         awaited = [*filter(self._is_awaited, block.hashes or ())]
+        if len(awaited) > BATCH_CALLS_MAX and not block.has_asked_for_logs:
+            await self._read_logs(node)
         missing = [digest for digest in awaited if digest not in block.receipts]
         starts = iter(range(0, len(missing), BATCH_CALLS_MAX))
 
@@ -137,6 +147,30 @@ class BlockReader:
         with suppress(KeyError):
             return [block.receipts[digest] for digest in awaited]
         raise RpcRefusal({"message": f"a receipt of block {block.height} is missing"})
+
+    async def _read_logs(self, node: int) -> None:
+        """Store a receipt for each transaction whose logs prove its success. This is
+        tried once per block, as the receipts can also be fetched by hash.
+        """
+        block, number = self._block, hex(self._block.height)
+        block.has_asked_for_logs = True
+        try:
+            blocks = {"fromBlock": number, "toBlock": number}
+            logs = await self._nodes.call(node, "eth_getLogs", blocks)
+        except RpcRefusal:
+            return
+        self._record_progress()
+        by_hash: dict[str, list[dict[str, Any]]] = {}
+        for log in logs or ():
+            by_hash.setdefault(log["transactionHash"], []).append(log)
+        for digest, own in by_hash.items():
+            if any(int(log["address"], 16) > SYSTEM_ADDRESS_MAX for log in own):
+                block.receipts[digest] = {
+                    "transactionHash": digest,
+                    "blockNumber": number,
+                    "status": "0x1",
+                    "logs": own,
+                }
 
     def _store_receipt(self, receipt: Receipt | None) -> None:
         if receipt is not None:

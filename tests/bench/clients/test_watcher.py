@@ -32,6 +32,7 @@ class OldNodes:
         self.size, self.batch_max, self.faults = size, batch_max, faults
         self.height = 4
         self.block_receipts: dict[str, Any] = NOT_FOUND
+        self.logs: dict[str, Any] = {"result": []}
         self.calls: Counter[str] = Counter()
         self.served: Counter[str] = Counter()
         self.receipt_requests = self.hangs = 0
@@ -72,6 +73,8 @@ class OldNodes:
             return {"result": hex(self.height)}
         if call["method"] == BLOCK_RECEIPTS:
             return self.block_receipts
+        if call["method"] == "eth_getLogs":
+            return self.logs
         key = call["params"][0]
         if call["method"] == "eth_getBlockByNumber":
             hashes = self.hashes(int(key, 16))
@@ -141,6 +144,36 @@ async def test_each_receipt_is_served_once_whatever_the_limits(
     searching = 3 * BATCH_CALLS_MAX * CONCURRENT_REQUESTS_MAX * ("batch_max" in limits)
     again = chain.hangs * BATCH_CALLS_MAX + chain.calls["attempts"] - size + searching
     assert chain.calls[RECEIPT] <= size + again <= 3 * size + searching
+
+
+async def test_only_transactions_without_contract_logs_are_fetched_by_hash() -> None:
+    chain = OldNodes(1000)
+    silent, fee_only, *logging = chain.hashes(5)
+    logs = [{"transactionHash": fee_only, "address": "0x1010"}] + [
+        {"transactionHash": digest, "address": address}
+        for digest in logging
+        for address in ("0x" + "ab" * 20, "0x1010")
+    ]
+    chain.logs = {"result": logs}
+    found = await observe(chain)
+    assert (chain.calls["eth_getLogs"], chain.calls[RECEIPT]) == (1, 2)
+    assert chain.served == Counter([silent, fee_only])
+    final = found.expect_receipt(logging[-1]).result()
+    assert (final.block, final.logs) == (5, logs[-2:])
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [NOT_FOUND, {"result": None}, {"error": {"code": -1, "message": "too many logs"}}],
+    ids=str,
+)
+async def test_receipts_are_read_by_hash_if_the_node_gives_no_logs(
+    answer: dict[str, Any],
+) -> None:
+    chain = OldNodes(50)
+    chain.logs = answer
+    await observe(chain)
+    assert (chain.calls["eth_getLogs"], chain.calls[RECEIPT]) == (1, 50)
 
 
 async def test_receipts_of_other_users_are_not_fetched() -> None:
