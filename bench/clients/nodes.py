@@ -48,6 +48,10 @@ POLL_SHARE_OF_RATE_LIMIT = (
 STALL_TIMEOUT_S = 30.0  # how long to wait for a lagging node that makes no progress
 # Maximum seconds to wait for a lagging node, even if it is making progress.
 CATCH_UP_S_MAX = 120.0
+STARTUP_STALL_TIMEOUTS = 3
+"""A restarted node refuses connections until it has loaded its code and its state. It
+gets this many times STALL_TIMEOUT_S for its first answer.
+"""
 
 
 class RpcRefusal(BenchError):
@@ -467,12 +471,17 @@ async def wait_for_height(nodes: NodeClient, node: int, height: int) -> str | No
     """Wait for a node to reach a block height. Return None on success. Otherwise return
     a phrase for an error message, such as "is behind, at block 3 of 5".
     """
-    wait = CatchUpDeadline(STALL_TIMEOUT_S)
+    wait, has_answered = (
+        CatchUpDeadline(STARTUP_STALL_TIMEOUTS * STALL_TIMEOUT_S),
+        False,
+    )
     while True:
         node_height = await _query_height(nodes, node)
         if isinstance(node_height, int):
             if node_height >= height:
                 return None
+            if not has_answered:
+                wait, has_answered = CatchUpDeadline(STALL_TIMEOUT_S), True
             wait.record_position(node, node_height)
         if wait.has_expired:
             break

@@ -5,6 +5,7 @@ sending transactions.
 import asyncio
 from contextlib import suppress
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 import pytest
@@ -130,6 +131,23 @@ async def test_audit_waits_for_a_restarted_node_to_catch_up(
     assert height == 9
     told = await read_node_states(nodes, SHOP, NAMES, height)
     assert {(w.orders, w.position, w.digest) for w in told} == {(9, "block 9", "0xa9")}
+
+
+@pytest.mark.parametrize(("start_s", "is_found"), [(60, True), (100, False)])
+async def test_audit_waits_a_limited_time_for_a_restarted_node_to_listen(
+    monkeypatch: pytest.MonkeyPatch, start_s: int, is_found: bool
+) -> None:
+    nodes, now_s = Catching(now=[9, 9, 9], last=[9, 9, 9]), 0
+
+    def monotonic() -> int:
+        nonlocal now_s
+        now_s += 1
+        nodes.dead = {0} if now_s < start_s else set()
+        return now_s
+
+    monkeypatch.setattr(heights, "POLL_S", 0)
+    monkeypatch.setattr(heights, "time", SimpleNamespace(monotonic=monotonic))
+    assert (await heights.wait_for_height(nodes, 0, 9) is None) == is_found
 
 
 async def test_height_seen_on_a_dead_node_is_kept_as_minimum() -> None:
