@@ -64,6 +64,10 @@ FUNDING_TIMEOUT_S = 30.0
 POLL_S = 0.1
 BORROWER_INDEX = -1  # the number of the generated account that receives a loan
 LATER_REFUND_HINT = "the next run on this chain with the same accounts returns them"
+PAYMENTS_WARNING = (
+    "funds: the estimate covers typical gas only; ether that the workload sends with "
+    "`value` is extra, and is not returned"
+)
 
 
 class UserFunds:
@@ -113,6 +117,8 @@ class UserFunds:
                 addresses = [self._lender]
                 balances = await balances_of(nodes, addresses)
             self._check_sufficient_funds(addresses, balances, deploy, load)
+            if scenario and not scenario.workload.is_builtin and load:
+                self._terminal.print_line(PAYMENTS_WARNING)
             head = await nodes.call(0, "eth_getBlockByNumber", "latest", False)
             self._record = FundsRecord(
                 redact_url(self._urls[0]),
@@ -329,23 +335,31 @@ class UserFunds:
                     self._terminal.print_line(
                         f"{file.path} is not a funds record: {record}"
                     )
-                elif await self._is_own_record(nodes, record):
-                    refunded = await self._refund(nodes, record)
-                    if refunded is None:
-                        # Two development chains can begin with the same blocks.
-                        is_settled = record.url == redact_url(self._urls[0])
-                    else:
-                        is_settled = not refunded.problem
-                        self._terminal.print_line(
-                            f"funds of an earlier run: {_refund_summary(refunded)}"
-                        )
+                elif record.owner == self._root_account.address:
+                    is_settled = await self._recover(nodes, record)
             finally:
                 file.close(is_settled)
 
-    async def _is_own_record(self, nodes: NodeClient, record: FundsRecord) -> bool:
-        """Return whether a record is for this chain and this first account."""
-        if record.owner != self._root_account.address:
+    async def _recover(self, nodes: NodeClient, record: FundsRecord) -> bool:
+        """Return a record's money if it is on this chain. The result says whether the
+        record may be deleted, which loses the keys of its accounts.
+
+        Neither the block nor the URL identifies the chain alone. A local fork has the
+        same blocks, a reorganization replaces one, and a port can serve another chain.
+        """
+        has_url = record.url in map(redact_url, self._urls)
+        has_block = await self._has_block(nodes, record)
+        if not has_url and not has_block:
             return False
+        refunded = await self._refund(nodes, record)
+        if refunded is None:
+            return has_url and has_block
+        if has_url or refunded.returned or refunded.problem:
+            summary = _refund_summary(refunded)
+            self._terminal.print_line(f"funds of an earlier run: {summary}")
+        return has_url and not refunded.problem
+
+    async def _has_block(self, nodes: NodeClient, record: FundsRecord) -> bool:
         with suppress(RpcRefusal):
             block = await nodes.call(
                 0, "eth_getBlockByNumber", hex(record.block), False

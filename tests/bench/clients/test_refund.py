@@ -1,5 +1,6 @@
 """Tests of funding and refunding, against a fake chain with a transaction pool."""
 
+from pathlib import Path
 from typing import Any, cast
 
 import pytest
@@ -7,6 +8,7 @@ import rlp
 from eth_account import Account as EthAccount
 
 from chandlery.bench.clients import funds, refund
+from chandlery.bench.clients.budget import assumed_costs
 from chandlery.bench.clients.funds import FundingAccounts, ether
 from chandlery.bench.clients.http import JsonResponse
 from chandlery.bench.clients.nodes import NodeClient
@@ -19,6 +21,10 @@ from chandlery.bench.clients.wallets import (
     TransactionCall,
 )
 from chandlery.bench.errors import BenchError
+from chandlery.bench.progress import Terminal
+from chandlery.bench.targets.funds import UserFunds
+from chandlery.bench.targets.funds_record import FundsRecord, RecordFile
+from chandlery.common.redaction import redact_url
 
 FEES = Fees(1, 1, None)
 FEE = TRANSFER_GAS
@@ -82,7 +88,7 @@ class FakeChain:
                 nonce += 1
             return hex(nonce)
         numbers = {"eth_chainId": 1, "eth_gasPrice": self.price, "eth_estimateGas": FEE}
-        return hex(numbers[method]) if method in numbers else {}
+        return hex(numbers[method]) if method in numbers else {"hash": "0xaa"}
 
     def spend(self, account: Account, nonce: int, wei: int) -> None:
         self.add(
@@ -165,6 +171,40 @@ async def test_a_halted_chain_is_reported_and_the_refund_can_be_repeated() -> No
     chain.is_halted = False
     assert (await chain.refund(0)).problem == ""
     assert chain.balances[FUNDERS[0].address] == 10**6 - FEE
+
+
+@pytest.mark.parametrize(
+    ("url", "block_hash", "is_returned", "is_kept"),
+    [
+        pytest.param("http://node", "0xaa", True, False, id="same chain"),
+        pytest.param("http://node", "0xbb", True, False, id="reorganized block"),
+        pytest.param("http://other", "0xaa", True, True, id="possibly a fork"),
+        pytest.param("http://other", "0xbb", False, True, id="another chain"),
+    ],
+)
+async def test_record_of_a_killed_run_is_deleted_only_by_a_refund_at_its_own_url(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    url: str,
+    block_hash: str,
+    is_returned: bool,
+    is_kept: bool,
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    owner = FUNDERS[0]
+    chain = FakeChain({Account.from_seed(owner.secret_seed("ab"), 0): 10**6})
+    funders = {owner.address: str(10**6)}
+    file = RecordFile("ab")
+    file.save(
+        FundsRecord(redact_url(url), 1, block_hash, owner.address, "ab", 1, funders)
+    )
+    file.close(is_settled=False)
+    user_funds = UserFunds(
+        chain.nodes.urls, None, [owner], assumed_costs(None), Terminal()
+    )
+    await user_funds._recover_abandoned_funds(chain.nodes)
+    assert (owner.address in chain.balances) == is_returned
+    assert file.path.exists() == is_kept
 
 
 def test_a_seed_depends_on_the_key_and_the_salt() -> None:

@@ -45,7 +45,7 @@ from chandlery.workload import ChainWorkload, write
 
 class Pings(ChainWorkload):
     async def setup(self, chain):
-        self.contract = await chain.deploy("ClockPing.json")
+        self.contract = await chain.deploy("Ping.json")
 
     async def setup_user(self, user):
         await user.transact(self.contract.ping())
@@ -219,6 +219,7 @@ def test_a_workload_with_one_account_returns_the_funds_even_if_it_fails(
     assert printed(tmp_path, "returned") > 0
     assert ledger.is_all_returned()
     assert not files_with(tmp_path, key[2:])
+    assert "is not returned" in (tmp_path / "output").read_text()
 
 
 @pytest.mark.long
