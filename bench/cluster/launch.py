@@ -265,7 +265,9 @@ class ClusterLauncher:
         )
         application, archives = self._spec.application, {}
         if application is not None:
-            archive = await asyncio.to_thread(pack_service, application.folder)
+            archive = await asyncio.to_thread(
+                pack_service, application.folder, application.private_files
+            )
             archives = {self._host_of[n]: archive for n in web_servers(self._spec)}
         results = await self._launch(
             {

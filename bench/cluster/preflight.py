@@ -174,7 +174,7 @@ def _check_targets(
             )
         if spec.application is not None and spec.kind == "central":
             try:
-                service_files(spec.application.folder)
+                service_files(spec.application.folder, spec.application.private_files)
                 installed_program(spec.application)
             except (BenchError, OSError) as error:
                 problems.add("targets", f"{spec.name}: {error}")

@@ -83,7 +83,9 @@ def with_workload(
         raise BenchError("; ".join(errors))
     if workload is None:
         return list(specs)
-    return [replace(spec, application=workload.application) for spec in specs]
+    key_files = tuple({Path(spec.accounts) for spec in specs if spec.accounts})
+    application = replace(workload.application, private_files=key_files)
+    return [replace(spec, application=application) for spec in specs]
 
 
 def new_workload(options: WorkloadOptions) -> ChosenWorkload | None:

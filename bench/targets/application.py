@@ -9,7 +9,7 @@ import os
 import re
 import shlex
 import tarfile
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -25,9 +25,17 @@ WEB_ROLES = ("web", "server")
 LOG_BYTES_MAX = 4 << 20  # Only this much of the end of each log is kept.
 FOLDER_MB_MAX = 200
 FOLDER_FILES_MAX = 100_000
-SKIPPED_NAMES = (".git", "__pycache__", ".mypy_cache", ".ruff_cache", "runs")
-# These files mark a virtual environment and a topology's data directory.
-SKIP_MARKER_FILES = ("pyvenv.cfg", "rung.json")
+SKIPPED_NAMES = (
+    *(".git", "__pycache__", ".mypy_cache", ".ruff_cache"),
+    *(".ssh", ".gnupg", ".aws", ".kube"),
+)
+SKIP_MARKER_FILES = (
+    ("pyvenv.cfg",),  # a virtual environment
+    ("rung.json",),  # a topology, with its passwords
+    ("descriptor.json", "genesis.json"),  # a network, with its keys
+    ("manifest.json", "scenario.toml"),  # a run, with its targets' credentials
+)
+"""A folder that contains all files of one group is not copied to a cluster."""
 START_ERROR_PATTERN = re.compile(
     r"(\w+: the service at [^\n;]*); log [^\n]*:\n(.*)", re.DOTALL
 )
@@ -69,13 +77,16 @@ def save_service_logs(home: Path, names: list[str], log_folder: Path) -> None:
                 log.write(content[-LOG_BYTES_MAX:])
 
 
-def service_files(folder: Path) -> list[Path]:
+def service_files(folder: Path, private_files: Collection[Path] = ()) -> list[Path]:
     """List the files that a cluster's hosts receive. Raises BenchError if they exceed
     a limit, or if a link leaves the folder.
     """
+    private = {os.path.realpath(path) for path in private_files}
     paths: list[Path] = []
     size = 0
     for path in _walk(folder):
+        if private and os.path.realpath(path) in private:
+            continue
         paths.append(path)
         size += path.lstat().st_size
         if size > FOLDER_MB_MAX * 10**6 or len(paths) > FOLDER_FILES_MAX:
@@ -97,21 +108,30 @@ def service_files(folder: Path) -> list[Path]:
 
 def _walk(folder: Path) -> Iterator[Path]:
     for path in sorted(folder.iterdir()):
-        if path.name in SKIPPED_NAMES:
+        if _is_skipped(path):
             continue
         if path.is_symlink() or path.is_file():
             yield path
-        elif path.is_dir() and not any((path / m).exists() for m in SKIP_MARKER_FILES):
+        elif path.is_dir():
             yield path
             yield from _walk(path)
 
 
-def pack_service(folder: Path) -> bytes:
+def _is_skipped(path: Path) -> bool:
+    if path.name == "runs" and (path / "latest").is_symlink():
+        return True  # Any other folder of that name may be part of the service.
+    return path.name in SKIPPED_NAMES or (
+        path.is_dir()
+        and any(all((path / n).exists() for n in names) for names in SKIP_MARKER_FILES)
+    )
+
+
+def pack_service(folder: Path, private_files: Collection[Path] = ()) -> bytes:
     """Return a tar archive of a service's folder. Raises BenchError."""
     content = io.BytesIO()
     try:
         with tarfile.open(fileobj=content, mode="w") as archive:
-            for path in service_files(folder):
+            for path in service_files(folder, private_files):
                 archive.add(path, path.relative_to(folder), recursive=False)
     except OSError as error:
         raise BenchError(f"{error.filename} cannot be read: {error.strerror}") from None
@@ -137,7 +157,7 @@ def installed_program(application: Application) -> str | None:
         return None
     if os.sep in program and not os.path.isabs(program):
         path = Path(os.path.normpath(application.folder / program))
-        if path in service_files(application.folder):
+        if path in service_files(application.folder, application.private_files):
             return None
         raise BenchError(
             f"the service's program {program} is not among the files that are copied "

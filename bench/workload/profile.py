@@ -89,9 +89,11 @@ class Application:
 
     `command` starts one server of the user's service in `folder`, and is empty if the
     workload names none. A server is healthy if it answers a GET request for
-    `health_path` with a status below 500.
+    `health_path` with a status below 500. `private_files` are never copied to a
+    cluster's hosts.
     """
 
     folder: Path
     command: tuple[str, ...] = ()
     health_path: str = "/health"
+    private_files: tuple[Path, ...] = ()

@@ -311,7 +311,9 @@ def test_a_host_that_is_silent_for_a_while_invalidates_only_that_trial(
 
 @pytest.mark.long
 def test_workload_and_its_service_reach_the_hosts(cluster: Machines) -> None:
-    scenario(cluster, BRIEF % 8)
+    # A workload fills the target in its own setup, so it takes no past orders.
+    light = LIGHT.replace("past_orders = 10\n", "")
+    (cluster.folder(1) / "light.toml").write_text(light + BRIEF % 8)
     cluster.run(1, "chandlery bench example tokens")
     compare = f"{COMPARE} --workload tokens/workload.py --target redundant"
     cluster.run(1, f"{compare} --target validators-4")

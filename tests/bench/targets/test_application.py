@@ -8,6 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from chandlery.bench.commands.workload_options import (
+    WorkloadOptions,
+    new_workload,
+    with_workload,
+)
 from chandlery.bench.errors import BenchError
 from chandlery.bench.targets import application as applications
 from chandlery.bench.targets.application import (
@@ -21,16 +26,18 @@ from chandlery.bench.targets.launch import (
     TargetError,
     up_command,
 )
-from chandlery.bench.targets.remote import make_launcher
+from chandlery.bench.targets.remote import make_launcher, with_accounts
 from chandlery.bench.targets.spec import (
     TargetSpec,
     application_errors,
     parse_target,
+    parse_targets,
     with_detection,
 )
 from chandlery.bench.workload.profile import Application
 from chandlery.common.ports import LOOPBACK, free_ports
 
+EXAMPLE = Path(__file__).parents[3] / "examples/tokens/workload.py"
 SERVICE = Application(Path(), ("node", "server.js"))
 
 
@@ -117,11 +124,32 @@ def test_archive_keeps_programs_and_links_and_skips_environments(
     for name in ("bin/serve", "env/pyvenv.cfg", ".git/HEAD", "runs/1/report.html"):
         (source / name).parent.mkdir(parents=True)
         (source / name).write_text(name)
+    (source / "runs/latest").symlink_to("1")
     (source / "bin/serve").chmod(0o755)
     (source / "start").symlink_to("bin/serve")
     unpack_service(pack_service(source), copy)
     assert sorted(path.name for path in copy.rglob("*")) == ["bin", "serve", "start"]
     assert os.access(copy / "start", os.X_OK)
+
+
+def test_archive_has_no_keys_but_has_the_services_own_runs_folder(
+    tmp_path: Path,
+) -> None:
+    source, copy = tmp_path / "source", tmp_path / "copy"
+    network = ("net/descriptor.json", "net/genesis.json", "net/accounts.json")
+    run = ("out/manifest.json", "out/scenario.toml", "out/secrets.json")
+    for name in ("keys.json", ".ssh/id_rsa", *network, *run, "app/runs/views.py"):
+        (source / name).parent.mkdir(parents=True, exist_ok=True)
+        (source / name).write_text(name)
+    (source / "workload.py").write_text(EXAMPLE.read_text())
+    specs = parse_targets(("single", "chain=http://127.0.0.1:1"))
+    specs = with_accounts(specs, str(source / "app/../keys.json"))
+    chosen = new_workload(WorkloadOptions(source / "workload.py", "serve"))
+    application = with_workload(specs, chosen)[0].application
+    assert application is not None
+    unpack_service(pack_service(application.folder, application.private_files), copy)
+    copied = {path.name for path in copy.rglob("*") if path.is_file()}
+    assert copied == {"views.py", "workload.py"}
 
 
 def test_folder_that_cannot_be_copied_is_refused(tmp_path: Path) -> None:
