@@ -58,7 +58,7 @@ class BlockReader:
         self._is_awaited = is_awaited
         self._lacks_block_receipts: set[int] = set()
         self._block = _PartialBlock(-1, None)
-        self._timeout = asyncio.timeout(None)
+        self._timeout = asyncio.Timeout(None)
         self._progress_s = self._longest_wait_s = 0.0
         self.timeout_s = HEAD_TIMEOUT_S
 
