@@ -37,6 +37,7 @@ NON_SETTING_VARIABLES = {
     "ENDPOINT": "The default node, as a URL or directory, of commands such as "
     "`status`, `validators` and `shop`. Unlike an argument, it is not visible to other "
     "users of the machine.",
+    "WORKERS": "Set for a benchmarked service: the number of cores that it may use.",
     "PASSWORD": "The password of key files, instead of a prompt or a password file.",
     "DEBUG": "If not empty, errors are printed with their traceback.",
     "INTERPRETED": "If not empty, the node runs from source even if it is compiled.",

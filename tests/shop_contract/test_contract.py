@@ -414,13 +414,14 @@ def test_unknown_option_kind_reverts_with_unknown_option(chain: EvmShop) -> None
 
 
 def test_contract_limits_match_the_python_rules(chain: EvmShop) -> None:
-    named = [name for name in vars(limits) if name.isupper()]
+    getters = {"MAX_BATCH_ORDERS": "MAX_BATCH", "MAX_CHANGES_PER_CALL": "MAX_CHANGES"}
+    off_chain = {"DAY_S", "PAY_WINDOW_S", "ORDER_REFERENCE_BYTES"}
     on_chain = [
-        n for n in named if n not in {"DAY_S", "PAY_WINDOW_S", "REFERENCE_BYTES"}
+        name for name in vars(limits) if name.isupper() and name not in off_chain
     ]
     assert len(on_chain) == 12
     for name in on_chain:
-        value = view(chain, name.removesuffix("_S"))
+        value = view(chain, getters.get(name, name.removesuffix("_S")))
         assert value == getattr(limits, name), name
 
 
