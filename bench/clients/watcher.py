@@ -167,8 +167,10 @@ class BlockWatcher:
     async def _watch_node(self, node: int) -> None:
         """Watch one node for new blocks, and reconnect after failures."""
         url = self._nodes.urls[node].replace("http", "ws", 1)
+        broken = aiohttp.ClientError, OSError, RequestFailed, RpcRefusal
         while True:
-            with suppress(aiohttp.ClientError, OSError, RequestFailed, RpcRefusal):
+            # A malformed response raises TypeError or ValueError.
+            with suppress(*broken, TypeError, ValueError):
                 socket = await self._open_websocket(url)
                 if socket is None:
                     await self._poll(node)
