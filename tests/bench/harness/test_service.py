@@ -331,6 +331,11 @@ async def test_run_with_generators_is_audited_and_reported_without_its_code(
     for note in service.notes[1:]:
         assert note["by"].endswith(f"-{written[note['key'][2:]]['customer']}")
 
+    first = trial.resolve()
+    _, _, err = await chandlery(tmp_path, "bench", "reproduce", "runs/latest")
+    assert trial.resolve() != first, err
+    assert json.loads((trial / "audit.json").read_text())["orders"], err
+
     path.write_text("open('executed', 'w').close()\n")
     _, out, _ = await chandlery(tmp_path, "bench", "report")
     assert "add note" in out
