@@ -75,5 +75,7 @@ class Terminal:
         elapsed_s = int(now_s - self._began_s)
         head = f"[{elapsed_s // 60}:{elapsed_s % 60:02d}] {bar}"
         if self.prefix and self.expected_end_s is not None:
-            head += f"{max(1, round((self.expected_end_s - now_s) / 60))} min left, "
+            left_s = self.expected_end_s - now_s
+            minutes = max(1, round(left_s / 60))
+            head += f"{minutes} min left, " if left_s >= 0 else "slower than expected, "
         return head + self.prefix

@@ -74,7 +74,7 @@ def _serious_caveats(result: RunResult) -> Iterator[str]:
     crowded = [*filter(result.is_machine_busy, result.shared_load_names[:1])]
     if crowded and len(result.measured_targets) > 1:
         yield (
-            "Latencies are not compared, because more than half of the machine's CPU "
+            "Latencies are not ranked, because more than half of the machine's CPU "
             f"was in use{f' at the {crowded[0]} load' * bool(result.scenario.loads)}."
         )
     if (cluster := cluster_description(result)) is not None:

@@ -243,14 +243,27 @@ def _steady_state_rows(result: RunResult) -> list[Row]:
         title,
         _target_row(result, "Valid trials", count) if len(counts) > 1 else None,
         None if all_kept_up else row("goodput_orders_per_s"),
-        median_row,
+        median_row or _sparse_row(result, trials, "order_latency_ms_p50"),
         row("order_latency_ms_p99") or row("order_latency_ms_p95"),
-        *(row(metric.name) for metric in others),
+        *(row(one.name) or _sparse_row(result, trials, one.name) for one in others),
         _target_row(result, "Machine's CPU in use", machine_use),
         row("idle_cores"),
         row("cpu_ms_per_order"),
         row("disk_kb_per_order"),
     )
+
+
+def _sparse_row(
+    result: RunResult, trials: Sequence[TrialResult], name: str
+) -> Row | None:
+    """Return the row of a workload's operation that ran too rarely to have a median."""
+    metric = result.metrics[name]
+    names = [metric.operation] if metric.operation else result.workload.counted
+    ran = (t.operations[n].count for t in trials for n in names if n in t.operations)
+    if result.workload.is_builtin or not any(ran):
+        return None
+    label = f"{metric.words}, {metric.unit}"
+    return _target_row(result, label, lambda target: "too few samples")
 
 
 def _load_title(result: RunResult, trials: Sequence[TrialResult]) -> str:

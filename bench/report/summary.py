@@ -202,6 +202,9 @@ def audit_summary(result: RunResult) -> str:
     sentences = (
         [_loss_sentence(read, result)] if read or result.workload.is_builtin else []
     )
+    invalid = sum(t.orders is not None and not t.is_valid for t in trials)
+    if invalid and not result.workload.is_builtin:
+        sentences.append(f"This includes {format_count(invalid, 'invalid trial')}.")
     if unread := sum(t.orders is None and not t.unaudited_reason for t in trials):
         text = (
             f"The {terms.many} of {format_count(unread, 'trial')} could not be read "

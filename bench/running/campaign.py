@@ -247,6 +247,8 @@ class RunTimeEstimator:
     overheads_s: dict[str, list[float]] = field(default_factory=dict)
     probes_s: dict[str, list[float]] = field(default_factory=dict)
     """The duration of each target's probes so far, including their setup."""
+    starts_s: dict[str, float] = field(default_factory=dict)
+    """The time that each target's latest start took."""
 
     def record_trial(self, target: str, load_s: float, seconds: float) -> None:
         """Record that a trial with `load_s` seconds of load took `seconds` in total."""
@@ -254,8 +256,11 @@ class RunTimeEstimator:
 
     def expected_trial_s(self, target: str, load_s: float) -> float:
         """Return the expected duration of a trial in seconds."""
-        overheads = self.overheads_s.get(target)
-        return load_s + (mean(overheads) if overheads else TRIAL_OVERHEAD_S)
+        if overheads := self.overheads_s.get(target):
+            return load_s + mean(overheads)
+        # A slow start of any target shows that the machine is slow.
+        start_s = self.starts_s.get(target, max(self.starts_s.values(), default=0.0))
+        return load_s + max(TRIAL_OVERHEAD_S, start_s + TRIAL_OVERHEAD_S / 2)
 
     def expected_sweep_s(self, scenario: Scenario, target: str = "") -> float:
         """Estimate the remaining seconds of a target's load sweep, or return 0."""
@@ -821,6 +826,7 @@ class Campaign:
             state.facts["descriptor"] = descriptor_json
             state.facts.setdefault("start_s", start_s)
             save_target_state(self._folder, state)
+            self._time_estimator.starts_s[state.spec.name] = start_s
             self._terminal.show_status(f"ready after {start_s:.1f} s")
             yield running
         except asyncio.CancelledError:

@@ -481,6 +481,13 @@ def test_a_published_scenario_has_time_to_repeat_invalid_trials(name: str) -> No
     assert scenario.time_budget_s >= 2 * expected_s
 
 
+def test_time_estimate_learns_from_slow_starts_and_probes() -> None:
+    pace = RunTimeEstimator(starts_s={"single": 100.0}, probes_s={"single": [60.0]})
+    assert pace.expected_trial_s("single", 30.0) > 130
+    assert pace.expected_trial_s("other", 30.0) > 130
+    assert pace.expected_sweep_s(QUICK, "single") > 3 * pace.expected_sweep_s(QUICK)
+
+
 def test_time_estimate_learns_from_completed_trials() -> None:
     pace = RunTimeEstimator()
     before = pace.expected_trial_s("single", 30.0)

@@ -24,7 +24,7 @@ def test_remaining_time_decreases_during_a_trial(
     terminal.prefix = ""
     terminal.print_line("done")
     lines = stream.getvalue().splitlines()
-    starts = ["[0:00] 46 min", "[15:00] 31 min", "[75:00] 1 min", "[75:00] done"]
+    starts = ["[0:00] 46 min", "[15:00] 31 min", "[75:00] slower", "[75:00] done"]
     ends = [
         "1/3 single: baseline 5/900 s",
         "1/3 single: stopping",
