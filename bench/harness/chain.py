@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.bench.clients.chain import ChainClient, ViewCall
-from chandlery.bench.clients.funds import ether
+from chandlery.bench.clients.funds import ether, low_priority_fees
 from chandlery.bench.clients.interface import (
     AttemptResult,
     ProgressCallback,
@@ -177,7 +177,9 @@ class Chain:
                 # Nothing runs between the estimate and this transaction.
                 call = replace(call, gas=used + used // 10)
             [nonce] = await nonces_of(nodes, [self._owner])
-            signed = self._owner.sign(self._adapter.fees, nonce, call)
+            # The check of the user's funds assumes this fee limit for the setup.
+            fees = low_priority_fees(await read_fees(nodes))
+            signed = self._owner.sign(fees, nonce, call)
             final = watcher.expect_receipt(signed.digest)
             await send_transactions(nodes, watcher, [signed], name, lambda text: None)
             return nonce, await final

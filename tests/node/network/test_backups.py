@@ -43,7 +43,13 @@ def behind_pruned_peers(network: Network, row: str) -> None:
     assert [finding.subject for finding in node_findings(status)][:1] == [
         NEEDS_SNAPSHOT
     ]
-    assert all(peer["oldest"] > height for peer in status["peers"])
+    # A peer that has just connected has not announced its oldest block yet.
+    until(
+        lambda: all(
+            (p["oldest"] or 0) > height for p in late.call("qbft_status")["peers"]
+        ),
+        "every peer announces its oldest block",
+    )
     late.kill()
     network.follow(row, [late], NEWEST=peers[0].directory)
 
